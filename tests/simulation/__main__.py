@@ -20,6 +20,8 @@ def play(seed):
         counts["with an excused host"] = any(rules.is_excused(job, node) for node in job.hosts)
         counts["with outages"] = job.plan.has_outages
         counts["with preemptions"] = job.plan.has_preemptions
+        counts["without --stop-grace"] = job.plan.has_default_grace
+        counts |= dict.fromkeys(sorted(job.graces.checked), 1)
         counts |= dict.fromkeys(sorted(job.outages.excuses), 1)
         return violations, counts, job.describe()
     except Exception:

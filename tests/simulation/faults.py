@@ -1,14 +1,18 @@
 """The faults that a schedule draws from. Each records the restarts that it may cost."""
 
+import json
 import math
 from signal import SIGHUP, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2
 
 from flodl_tw.core.wire.host_changes import Change, ChangeKind
+from flodl_tw.web import actions
+from flodl_tw.web.auth import HttpError
 from tests.simulation.rules import Ending
 from tests.unit.controller.failover.cluster import LEASE
 
 HARMLESS_SECS = 5
 """Delays that add up to no more than this must cost nothing."""
+DISK_SECS = 2
 
 
 def crash_rank(job, node):
@@ -55,8 +59,7 @@ def kill_agent(job, node):
         job.crash()
         job.ending = job.ending or Ending.without_controller(job)
     node.is_dead = True
-    for rank in node.alive:
-        job.worlds[rank.world].cancel_kill(rank)
+    _update_deadline(node)
     node.run_guardian(node.deadlines.get_grace(job.now))
     job.failures += 1
     record_loss(job, node)
@@ -103,13 +106,23 @@ def reset_link(job, node):
         record_loss(job, node)
 
 
-def freeze_agent(job, node):
+def _update_deadline(node):
+    if node.children is not None:
+        node.children.update_deadline()
+
+
+def set_frozen(node, is_frozen):
+    node.is_frozen = is_frozen
+    _update_deadline(node)
+
+
+def freeze_agent(job, node, secs=None):
     if not node.is_frozen:
-        secs = job.rng.choice((0.05, 0.5, 3, LEASE + 1, 29, 45))
-        node.is_frozen = True
+        secs = secs or job.rng.choice((0.05, 0.5, 3, LEASE + 1, 29, 45))
+        set_frozen(node, True)
         for each in job.hosts if node is job.launcher else [node]:
             each.was_frozen |= secs > HARMLESS_SECS
-        job.later(secs, setattr, node, "is_frozen", False)
+        job.later(secs, set_frozen, node, False)
         _add_delay(job, secs, job.hosts if node is job.launcher else [node])
 
 
@@ -187,14 +200,33 @@ def crash_controller(job, node):
             each.was_cut_off |= not job.is_recorded(each)
 
 
+def hang_disk(job, node):
+    """Delay the writes of the run record, so that the controller can crash with a decision that it has not saved."""
+    if not job.is_disk_hung:
+        job.is_disk_hung = True
+        job.later(DISK_SECS, setattr, job, "is_disk_hung", False)
+        _add_delay(job, DISK_SECS, job.hosts)
+
+
+def send_request(job, action, **fields):
+    """Send an operator's request, and return the reply, or None if there is none or it is a refusal."""
+    if not job.is_listening or job.is_controller_frozen:
+        return None
+    try:
+        reply = action(job.current, "here", json.dumps({"reason": "test", **fields}).encode())
+    except HttpError:
+        return None
+    job.note(f"operator: {action.__name__} {fields}: {reply}")
+    job.graces.record_request(reply, fields.get("stop_grace"))
+    return reply
+
+
 def request_restart(job, node):
-    if job.is_listening and not job.is_controller_frozen and job.current.restart_blocker() is None:
-        job.current.restart("test", "here")
+    send_request(job, actions.restart_run)
 
 
 def abort_run(job, node):
-    if job.is_listening and not job.is_controller_frozen:
-        job.current.abort("test", "here")
+    send_request(job, actions.abort_run)
 
 
 def _add_delay(job, secs, nodes):

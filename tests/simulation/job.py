@@ -21,7 +21,8 @@ from flodl_tw.core.wire.progress import ProgressReport
 from flodl_tw.net import sockets
 from flodl_tw.settings import ControllerSettings
 from flodl_tw.util.timers import CaughtErrors, after
-from tests.simulation import faults, preemptions, rules
+from tests.simulation import faults, planned_stops, preemptions, rules
+from tests.simulation.grace_rules import GraceRules
 from tests.simulation.launcher import Launcher
 from tests.simulation.machines import Children, Monitor, Node, World
 from tests.simulation.outage_rules import OutageRules
@@ -30,6 +31,8 @@ from tests.support.in_memory import TOKEN
 from tests.unit.controller.failover.cluster import LEASE, STEP, ClusterTestCase, ControllerProcess
 
 MAX_SECS = 900
+MAX_DEFAULT_GRACE_SECS = 4000
+"""The limit for a job whose stops can take ten minutes each."""
 MAX_OUTAGE_SECS = {True: LEASE - 1 - RECONNECT_SECS * 1.5, False: 25}
 """The outage that a host must survive, with and without failover: the timeout, less a heartbeat and a reconnection."""
 # A long run never undoes its patches, so the originals are saved before the first job.
@@ -107,7 +110,9 @@ class SimulationTestCase(ClusterTestCase):
             RECORD_PROGRESS(run, member, message)
 
         def record_message(link, message):
-            self.outages.preemptions.record_message(link.transport.kernel.connection.host, message)
+            node = link.transport.kernel.connection.host
+            self.outages.preemptions.record_message(node, message)
+            self.graces.record_message(node, message)
             HANDLE_MESSAGE(link, message)
 
         self.patch(JoinLink, "_handle_message", record_message)
@@ -119,10 +124,19 @@ class SimulationTestCase(ClusterTestCase):
         is_cut_off = any(node.clock is clock and not self.can_reach(node) for node in self.hosts)
         return succeed((self.is_listening and not is_cut_off) or None)
 
-    def play_seed(self, seed, outage_share=OUTAGE_SHARE):
+    def play_seed(self, seed, outage_share=OUTAGE_SHARE, default_grace_share=planned_stops.DEFAULT_GRACE_SHARE):
         """Run a random job with random faults, and return the violations of the rules."""
         plan, rng = draw_job(seed, outage_share)
+        planned_stops.draw_default_grace(plan, seed, default_grace_share)
         self.start_job(plan, rng)
+        if plan.has_default_grace:
+            planned_stops.inject_faults(self)
+        else:
+            self._inject_faults()
+        return self.finish_job()
+
+    def _inject_faults(self):
+        plan, rng = self.plan, self.rng
         fault_count = rng.randint(1, 4)
         outage_index = rng.randrange(fault_count) if plan.has_outages else None
         for index in range(fault_count):
@@ -145,12 +159,16 @@ class SimulationTestCase(ClusterTestCase):
                 case 2 | 3:
                     self.run_for(rng.uniform(0, 5))
             self.run_until(lambda: rng.random() < 0.2)
-            if nodes := [node for node in self.hosts if node.is_present]:
-                fault, node = rng.choices(list(weights), list(weights.values()))[0], rng.choice(nodes)
-                # A launcher's agent reaches its controller through loopback.
-                if node is not self.launcher or fault not in (faults.reset_link, faults.delay_packets):
-                    self.inject(fault, node)
-        return self.finish_job()
+            self.inject_any(weights)
+
+    def inject_any(self, weights, preferred=()):
+        """Inject a random fault into one of the ``preferred`` nodes, or if none is present, into any node."""
+        present = [node for node in self.hosts if node.is_present]
+        if nodes := [node for node in present if node in preferred] or present:
+            fault, node = self.rng.choices(list(weights), list(weights.values()))[0], self.rng.choice(nodes)
+            # A launcher's agent reaches its controller through loopback.
+            if node is not self.launcher or fault not in (faults.reset_link, faults.delay_packets):
+                self.inject(fault, node)
 
     def start_job(self, plan, rng):
         self.reset_cluster()
@@ -162,6 +180,7 @@ class SimulationTestCase(ClusterTestCase):
         self.work_left = plan.work_secs
         self.failures = self.preemptions = self.delay_secs = self.calm_at = 0
         self.outages, self.controller_cuts = OutageRules(self), 0
+        self.graces = GraceRules(self)
         self.start_controller()
         for index, size in enumerate(plan.sizes):
             self.add_node("abc"[index], size, index if plan.has_node_ranks else None)
@@ -171,7 +190,7 @@ class SimulationTestCase(ClusterTestCase):
     def finish_job(self):
         self.run_until(lambda: False)
         errors = ["internal error in a callback"] if CaughtErrors.count != self._caught_errors else []
-        found = [*map(str, self.violations[:1]), *self.outages.violations.values()]
+        found = [*map(str, self.violations[:1]), *self.outages.violations.values(), *self.graces.violations.values()]
         return [*errors, *found, *rules.find_violations(self)]
 
     def inject(self, fault, node):
@@ -201,6 +220,10 @@ class SimulationTestCase(ClusterTestCase):
 
     def record_departure(self, node):
         faults.record_departure(self, node)
+
+    def record_stop(self, node):
+        self.outages.preemptions.record_stop(node)
+        self.graces.record_stop(node)
 
     def record_loss(self, node):
         faults.record_loss(self, node)
@@ -279,6 +302,7 @@ class SimulationTestCase(ClusterTestCase):
 
     def _handle_event(self, event):
         self.note(f"controller: {event.payload.text}")
+        self.graces.record_event(event.payload)
         if not self.plan.has_failover:
             self._check_outage_rules(event.payload)
         if isinstance(event.payload, events.HostJoined):
@@ -318,8 +342,8 @@ class SimulationTestCase(ClusterTestCase):
         self.later(secs, lambda: None)
         self.run_until(lambda: False, secs)
 
-    def run_until(self, condition, secs=MAX_SECS):
-        end = min(self.now + secs, MAX_SECS)
+    def run_until(self, condition, secs=math.inf):
+        end = min(self.now + secs, MAX_DEFAULT_GRACE_SECS if self.plan.has_default_grace else MAX_SECS)
         while self.now < end and not condition():
             if actions := self._list_actions():
                 self.rng.choice(actions)()
@@ -355,6 +379,7 @@ class SimulationTestCase(ClusterTestCase):
         alive = [rank for node in self.hosts for rank in node.alive]
         self.violations += rules.check_overlap(self, alive)
         self.outages.observe()
+        self.graces.observe()
         for node in self.hosts:
             if node.exited_at is None and not node.is_present:
                 node.exited_at = self.now

@@ -24,6 +24,7 @@ from tests.unit.controller.failover.cluster import FakeChildren, Host
 TCP_TIMEOUT_SECS = 25
 COLLECTIVES_PER_SEC = 20
 LOST_PEER = b"RuntimeError: Connection closed by peer"
+NO_EXIT = math.inf, 0, b""
 
 
 class World:
@@ -39,6 +40,8 @@ class World:
         self.paused = {}
         """Each paused rank, with the time from its resumption to its exit, its exit code and its stderr."""
         self._kill_at = {}
+        self._deadlines = {}
+        """The time at which each rank's agent kills it. Unlike the times in ``_kill_at``, it can still move."""
         self._own_exits = {}
         """The time, exit code and stderr with which each rank exits unless it is killed."""
         self.worked_secs = self.pause_secs = self.longest_pause_secs = 0
@@ -73,18 +76,20 @@ class World:
         if self.job.now + delay < rank.exit_at:
             rank.exit_at, rank.code, rank.stderr_tail = self.job.now + delay, code, stderr
 
-    def cancel_kill(self, rank):
-        """Forget a SIGKILL that has yet to be sent, because its sender has died."""
-        if rank not in self.paused and self._kill_at.pop(rank, None) is not None:
-            rank.exit_at, rank.code, rank.stderr_tail = self._own_exits.get(rank, (math.inf, 0, b""))
+    def set_deadline(self, rank, kill_at):
+        self._deadlines[rank] = max(kill_at, self.job.now)
+        self._update_exit(rank)
+
+    def _update_exit(self, rank):
+        kill_at = min(self._kill_at.get(rank, math.inf), self._deadlines.get(rank, math.inf))
+        own_exit = self._own_exits.get(rank, NO_EXIT)
+        rank.exit_at, rank.code, rank.stderr_tail = own_exit if own_exit[0] <= kill_at else (kill_at, -SIGKILL, b"")
 
     def pause(self, rank):
         if rank not in self.paused:
-            self._own_exits.pop(rank, None)
-            delay = math.inf if rank.code == -SIGKILL else rank.exit_at - self.job.now
-            self.paused[rank] = delay, rank.code, rank.stderr_tail
-            rank.exit_at = self._kill_at.get(rank, math.inf)
-            rank.code, rank.stderr_tail = 0 if rank.exit_at == math.inf else -SIGKILL, b""
+            exit_at, code, stderr = self._own_exits.pop(rank, NO_EXIT)
+            self.paused[rank] = exit_at - self.job.now, code, stderr
+            self._update_exit(rank)
 
     def resume(self, rank):
         self.end(rank, *self.paused.pop(rank))
@@ -157,6 +162,7 @@ class World:
 
 class Children(FakeChildren):
     sink = SimpleNamespace(is_waiting_for_reader=False)
+    kill_at = math.inf
 
     @property
     def has_processes(self):
@@ -168,11 +174,20 @@ class Children(FakeChildren):
         job.failures += True in [job.worlds[rank.world].forward(rank, number) for rank in self.host.alive]
 
     def stop(self, *args, **kwargs):
-        self.host.cluster.outages.preemptions.record_stop(self.host)
-        self.host.terminate(self.grace)
+        self.kill_at = self.host.now() + self.grace
+        self.host.cluster.record_stop(self.host)
+        self.host.terminate(math.inf)
+        self.update_deadline()
 
     def change_grace(self, secs):
+        self.kill_at += secs - self.grace
         self.grace = secs
+        self.update_deadline()
+
+    def update_deadline(self):
+        """Schedule the agent's SIGKILL. If the agent is dead or frozen, only its guardian kills the ranks."""
+        for rank in self.host.alive:
+            self.host.cluster.worlds[rank.world].set_deadline(rank, self.kill_at if self.host.is_active else math.inf)
 
     def pause(self):
         job = self.host.cluster
@@ -287,11 +302,13 @@ class Node(Host):
         self.size, self.node_rank = size, node_rank
         fields = {"nnodes": job.plan.nnodes, "node_rank": node_rank, "own_store": job.plan.has_failover}
         fields["command_digest"] = "train.py" if job.plan.nnodes else ""
-        fields["stop_grace"] = grace = job.plan.grace
+        self.own_grace = job.plan.get_grace(len(job.hosts))
+        fields["has_default_grace"] = self.own_grace is None
+        fields["stop_grace"] = grace = self.own_grace or job.plan.grace
         super().__init__(job, name, size, health_check="check" if job.plan.health_secs else None, **fields)
         self.deadlines = Deadlines(grace)
         self.stop_secs = job.rng.choice(
-            (1, 24, grace - 1, grace - 1) if job.plan.has_preemptions else (0, 0, 1, grace - 1)
+            job.plan.save_secs or ((1, 24, grace - 1, grace - 1) if job.plan.has_preemptions else (0, 0, 1, grace - 1))
         )
         self.finish_secs = job.rng.choice((0, 0, 0.1, 3))
         self._fenced_ranks = set()

@@ -34,6 +34,8 @@ class OutageRules:
         """The nodes of the latest world."""
         self.faults = Counter()
         """The faults other than outages, by host name."""
+        self.excluded = set()
+        """The names of the hosts that the operator has excluded."""
         self.has_outage = False
         self.preemptions = PreemptionRules(job, self._add)
         self._formed_at = self._isolated_at = self._may_help_at = -math.inf
@@ -129,7 +131,7 @@ class OutageRules:
     def _observe_exit(self):
         job = self.job
         if job.ending is not None:
-            if job.launcher is None and not job.plan.rearms and job.now > job.ending.at + SLACK_SECS + 1:
+            if job.launcher is None and not job.plan.rearms and job.now > self._find_last_stop() + SLACK_SECS + 1:
                 self._add("exit", "the controller is still there after the run")
             return
         round_ = job.current.round
@@ -139,6 +141,15 @@ class OutageRules:
             times = [max(node.ranks[-1].exit_at, node.connection.recovered_at) for node in self.members]
             if job.now > max(*times, self._formed_at, job.calm_at) + SLACK_SECS:
                 self._add("exit", "the run continues after every rank has finished")
+
+    def _find_last_stop(self):
+        """Return until when the controller may stay after the run, so that the operator can shorten a stop."""
+        job = self.job
+        times = [job.ending.at]
+        for node in filter(job.graces.is_planned, self.members):
+            is_seen = node.exited_at is not None and not node.was_disturbed and not node.is_dead
+            times.append(node.exited_at if is_seen else job.ending.at + job.graces.get_longest_secs(node))
+        return max(times)
 
     def _observe_controller(self):
         job, run, links = self.job, self.job.current, self._list_links()
@@ -258,7 +269,7 @@ class OutageRules:
 
     def check_quarantine(self, name):
         is_broken = any(node.hardware.changes for node in self.job.hosts if node.name == name)
-        if self.has_outage and self.faults[name] < 2 and not is_broken:
+        if self.has_outage and self.faults[name] < 2 and not is_broken and name not in self.excluded:
             self._add("quarantine", f"{name} has had only {self.faults[name]} faults of its own")
 
     # The agents
@@ -269,7 +280,8 @@ class OutageRules:
             return
         # Only SIGTERM and SIGINT stop a launcher's controller too.
         is_stopping = node.has_agent or node.agent.hooks.stop_status
-        if is_stopping and job.now > max(node.signalled_at, job.calm_at) + job.plan.grace + SLACK_SECS:
+        grace = job.graces.get_longest_secs(node)
+        if is_stopping and job.now > max(node.signalled_at, job.calm_at) + grace + SLACK_SECS:
             self._add("stop", f"{node.name} is still there {job.now - node.signalled_at:.0f} s after its signal")
         if wire.cut_at is None:
             if node.paused and job.now > max(wire.agent.heard_at, job.calm_at) + SLACK_SECS:
@@ -277,7 +289,7 @@ class OutageRules:
         elif node.has_agent and node.starts:
             self._check_missing_pause(node, wire)
             silent_secs = job.now - max(wire.agent.heard_at, job.calm_at)
-            if silent_secs > job.plan.outage_secs + BACKOFF_SECS + job.plan.grace + SLACK_SECS:
+            if silent_secs > job.plan.outage_secs + BACKOFF_SECS + grace + SLACK_SECS:
                 self._add("late exit", f"{node.name} still waits after {silent_secs:.0f} s")
 
     def _check_missing_pause(self, node, wire):

@@ -47,6 +47,16 @@ class Plan:
     """The time after which ranks fail if they cannot reach each other."""
     has_preemptions: bool = False
     grace: float = GRACE
+    has_default_grace: bool = False
+    """Whether the hosts lack ``--stop-grace``, except those in ``own_graces``. ``grace`` must then be 30."""
+    own_graces: dict = field(default_factory=dict)
+    """The ``--stop-grace`` of those hosts, which are numbered by their start."""
+    save_secs: tuple = ()
+    """The times that a host's save may take. By default, each fits in ``grace``."""
+
+    def get_grace(self, index):
+        """Return a host's ``--stop-grace``, or None."""
+        return self.own_graces.get(index) if self.has_default_grace else self.grace
 
     @property
     def has_failover(self):

@@ -25,11 +25,25 @@ class Stop:
     def __init__(self, node):
         self.ranks = node.alive
         self.began_at = node.now()
-        self.ends_at = node.now() + node.children.grace
+        self._node = node
+        self._children = node.children
         self.is_exempt = False
         """Whether the ranks must get their grace period."""
         self.is_known = False
         """Whether the agent's frames about the stop have reached the controller."""
+
+    @property
+    def ends_at(self):
+        """The end of the period that the agent uses. ``GraceRules`` checks that it is the right one."""
+        return self._children.kill_at
+
+    @property
+    def awaited_until(self):
+        """The end of the period that the controller may allow for. The agent may have missed a grant."""
+        job = self._node.cluster
+        if not job.plan.has_default_grace:
+            return self.ends_at
+        return self.began_at + job.graces.get_longest_secs(self._node)
 
 
 class PreemptionRules:
@@ -62,7 +76,7 @@ class PreemptionRules:
 
     def find_last_end(self, nodes):
         """Return the time at which the last of the nodes' current grace periods ends."""
-        return max((stop.ends_at for stop in map(self._get_stop, nodes) if stop), default=-math.inf)
+        return max((stop.awaited_until for stop in map(self._get_stop, nodes) if stop), default=-math.inf)
 
     def _is_covered(self, node):
         return bool(self.job.plan.outage_secs) and not node.is_old
@@ -109,8 +123,7 @@ class PreemptionRules:
 
     def _check_grace(self, node, stop):
         job = self.job
-        has_hung = node.children.grace < job.plan.grace
-        if not stop.is_exempt or node.is_off or node.stop_signal_count > 1 or has_hung:
+        if not stop.is_exempt or node.is_off or node.stop_signal_count > 1 or job.graces.has_hung(node):
             return
         if node.paused or any(rank.code == -SIGKILL and rank.exit_at < stop.ends_at - 1e-6 for rank in stop.ranks):
             self._add("grace", f"the ranks on {node.name} were paused or killed, although their stop was known")
@@ -121,7 +134,7 @@ class PreemptionRules:
     def _check_exit(self, node):
         job = self.job
         gives_up_at = max(node.connection.agent.heard_at, job.calm_at) + AGENT_TIMEOUT_SECS
-        if node.has_agent and job.now > gives_up_at + job.plan.grace + SLACK_SECS:
+        if node.has_agent and job.now > gives_up_at + job.graces.get_longest_secs(node) + SLACK_SECS:
             self._add("late exit", f"{node.name} still waits for a controller that has said that it is leaving")
 
     def _check_loss(self, node, members):
@@ -132,7 +145,7 @@ class PreemptionRules:
         if stop is None or not self._is_covered(node):
             return
         # Without a restart, the loss would end the run while the ranks may need its store.
-        saves_until = -math.inf if job.current.round is None else stop.ends_at + MARGIN_SECS
+        saves_until = -math.inf if job.current.round is None else stop.awaited_until + MARGIN_SECS
         if job.now > max(since + EARLY_SECS, saves_until) + SLACK_SECS:
             self._add("late loss", f"{node.name} is kept, although it has announced its departure")
 
@@ -142,7 +155,7 @@ class PreemptionRules:
         if node in connected:
             return node.is_active and job.is_in_contact(node) and not node.alive and node not in self.departed
         if stop is not None and stop.is_known:
-            return job.now > stop.ends_at + MARGIN_SECS
+            return job.now > stop.awaited_until + MARGIN_SECS
         return not node.is_present and not node.was_disturbed
 
     def _check_next_world(self, connected, members):

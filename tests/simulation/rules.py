@@ -190,5 +190,6 @@ def _check_node(job, ending, node):
     elif _needs_result(node) and not is_excused(job, node):
         if node.status and ending.failure is None:
             yield f"status: {node.name} exited with {node.status}, but the run is done"
-        if node.exited_at > max(ending.at, job.calm_at, node.connection.recovered_at) + job.plan.grace + PROMPT_SECS:
+        grace = job.graces.get_longest_secs(node)
+        if node.exited_at > max(ending.at, job.calm_at, node.connection.recovered_at) + grace + PROMPT_SECS:
             yield f"status: {node.name} exited late"

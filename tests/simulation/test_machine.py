@@ -32,7 +32,7 @@ class SeededTests(SimulationTestCase):
     def assert_found(self, text, is_relevant, first_seed=0, outage_share=0):
         """Search for a violation. ``first_seed`` saves time for as long as the schedules stay the same."""
         seeds = (seed for seed in range(first_seed, 20000) if is_relevant(draw_job(seed, outage_share)[0]))
-        self.assertTrue(any(text in each for seed in seeds for each in self.play_seed(seed, outage_share)))
+        self.assertTrue(any(text in each for seed in seeds for each in self.play_seed(seed, outage_share, 0)))
 
     def assert_found_in_outage(self, text, is_relevant, first_seed=0):
         self.assert_found(text, lambda plan: plan.has_outages and is_relevant(plan), first_seed, outage_share=1)
@@ -48,12 +48,12 @@ class SeededTests(SimulationTestCase):
     def test_finds_a_launcher_that_takes_its_controller_away_early(self):
         self.patch(Node, "wait_for_result", lambda node: succeed(None))
         self.assert_found(
-            "failed needlessly", lambda plan: plan.has_launcher and plan.health_secs and plan.spares, 1848
+            "failed needlessly", lambda plan: plan.has_launcher and plan.health_secs and plan.spares, 4137
         )
 
     def test_finds_a_small_spare_that_blocks_a_larger_one(self):
         self.patch(selection, "MAX_SWAPS", 0)
-        self.assert_found("quorum not met", lambda plan: len(set(plan.spares)) > 1 and not plan.nnodes, 300)
+        self.assert_found("quorum not met", lambda plan: len(set(plan.spares)) > 1 and not plan.nnodes, 529)
 
     def test_finds_a_missing_pause(self):
         self.patch(RankPauser, "_pause", lambda pauser: None)
@@ -69,7 +69,7 @@ class SeededTests(SimulationTestCase):
 
     def test_finds_a_late_loss(self):
         self.patch(outage_policy, "is_isolated", lambda *args, **kwargs: True)
-        self.assert_found_in_outage("late loss", lambda plan: plan.spares and plan.outage_secs > 30, 58)
+        self.assert_found_in_outage("late loss", lambda plan: plan.spares and plan.outage_secs > 30, 207)
 
     def assert_found_in_preemption(self, text, first_seed):
         self.assert_found_in_outage(text, lambda plan: plan.has_preemptions and plan.can_replace_hosts, first_seed)
@@ -80,7 +80,7 @@ class SeededTests(SimulationTestCase):
 
     def test_finds_a_killed_agent_whose_ranks_get_a_second_grace_period(self):
         self.patch(StopAgreement, "_enforce", lambda agreement, end: agreement.on_change())
-        self.assert_found_in_preemption("long grace", 1312)
+        self.assert_found_in_preemption("long grace", 44)
 
     def test_finds_a_world_that_does_not_wait_for_the_grace_period(self):
         record_stop = KnownStops.record_stop
