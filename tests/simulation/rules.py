@@ -81,7 +81,7 @@ def _is_available(job, node):
         return False
     if node.has_agent:
         # The controller cannot wait for the health check of a host that it has lost.
-        return not (node.was_cut_off and node.checked_at > job.now)
+        return not (node.was_cut_off and node.checked_at > job.now - 1e-6)
     has_timed_out = "did not reply" in node.outcome.text or "cannot connect" in node.outcome.text
     if node.was_cut_off and (has_timed_out or not job.plan.has_failover):
         return False

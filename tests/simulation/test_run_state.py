@@ -18,6 +18,7 @@ from flodl_tw.core.run.coordinator_tracker import CoordinatorTracker
 from flodl_tw.core.run.cycle import RoundCycle
 from flodl_tw.core.run.ending import Ending
 from flodl_tw.core.run.failure_recorder import FailureRecorder
+from flodl_tw.core.run.grace_policy import GracePolicy
 from flodl_tw.core.run.join_window import JoinWindow
 from flodl_tw.core.run.outage_policy import OutagePolicy
 from flodl_tw.core.run.quarantine_policy import QuarantinePolicy
@@ -47,16 +48,17 @@ TRANSIENT = {
         "window ledger barrier spare_checks rounds ending coordinators _quarantine _failures _cycle _torchrun": WIRING,
         "links": "restored from the sessions",
         "outages": OUTAGES,
+        "grace": WIRING,
     },
     RoundCycle: {
         "settings state window links policy quarantine spare_checks coordinators ending": WIRING,
-        "seconds publish schedule_evaluation disconnect expects_world on_formed": WIRING,
+        "seconds publish schedule_evaluation disconnect expects_world on_formed on_restart": WIRING,
         "current previous": "compared as Round",
         "is_controller_leaving": OUTAGES,
         "_hangs": "the hosts report their progress every second",
     },
     Ending: {
-        "state window policy links publish describe_remaining_ranks": WIRING,
+        "state window policy links publish describe_remaining_ranks on_failure": WIRING,
         "_is_abort_due": "an ended run stores only its result",
     },
     RestartPolicy: {
@@ -68,6 +70,11 @@ TRANSIENT = {
     OutagePolicy: {
         "window links restarts cycle seconds rearms": WIRING,
         "_isolated_at _lost reset_members absent_members _reported_fence_end": OUTAGES,
+    },
+    GracePolicy: {
+        "state window links restarts cycle seconds publish": WIRING,
+        "_is_launcher_stopping": "launch's own controller does not fail over",
+        "_report_at": "a time on this controller's clock",
     },
     QuarantinePolicy: {"state window publish": WIRING},
     FailureRecorder: {"state policy quarantine ending publish": WIRING},
@@ -100,6 +107,7 @@ TRANSIENT = {
         "progress": "the hosts report it every second",
         "assignments_sent_at last_exit_at": "times on this controller's clock",
         "roll_call": "called again",
+        "grants": "restored from the sessions",
         "outages abandoned stops": OUTAGES,
         "is_examined is_examining_stall faults unread_sources": "the hosts are examined again",
         "request_changes request_connection_test _cleanups": WIRING,
