@@ -19,8 +19,9 @@ INTRODUCTION = f"""\
 
 Every `flodl-tw` command except `token` also reads its options from the environment: `FLODL_TW_STOP_GRACE` sets
 `--stop-grace`, though not that of `abort` or `restart`. The value `1` turns a switch on, and an empty variable
-counts as unset. The command line overrides the
-environment, and both override a configuration file. The controller reads the same variables, except for three options
+counts as unset. The command line overrides the environment, and both override a configuration file.
+
+The controller reads the same variables, except for three options
 that mean something else to other commands: use `FLODL_TW_CONTROLLER_PORT`, `FLODL_TW_CONTROLLER_TLS_CERT` and
 `FLODL_TW_CONTROLLER_TLS_KEY`. `flodl-tw controller` takes the options of `twistd flodl-controller`.
 A `FLODL_TW_` variable that no command reads gets a warning.
