@@ -57,6 +57,13 @@ class PlainTests(GraceTestCase):
         self.assertEqual(self.list_broken_rules(), [], self.describe())
         self.assertEqual(b.ranks[0].code, 0)
 
+    def test_frozen_agent_delays_the_next_world_only_until_its_ranks_have_exited(self):
+        _, b = self.start()
+        self.restart(3)
+        faults.freeze_agent(self, b, 700)
+        self.run_for(SAVE_SECS + 10)
+        self.assertEqual((b.ranks[0].code, len(self.worlds)), (0, 2), self.describe())
+
     def test_finds_a_missing_grant(self):
         self.patch(GracePolicy, "handle_restart", lambda *args: None)
         self.start()

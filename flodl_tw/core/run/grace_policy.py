@@ -116,6 +116,12 @@ class GracePolicy:
                 round_.grants.latest = grant
                 round_.grants.unsent = dict.fromkeys(round_.members)
 
+    def repeat(self, member: Member) -> None:
+        """Send a frozen agent its grant again. Its guardian reports the ranks' exit only if a frame is unread."""
+        round_ = self._round
+        if round_ is not None and round_.grants.latest is not None and member in round_.grants.notified:
+            self._send(round_, member, round_.grants.latest)
+
     def _has_ended_unplanned(self, round_: Round) -> bool:
         """Return whether the ranks are already stopping because of a failure."""
         has_ended = round_ is not self.cycle.current or self.state.has_ended
