@@ -20,6 +20,8 @@ SLACK_SECS = 4
 """Covers a report's delay, a poll, and the retransmission that follows the early limit."""
 ABSENCE_SECS = 5
 """A refused host counts as a replacement for this long after its last attempt to join."""
+OVERDUE_SECS = 30
+"""The controller waits this long after a grace period for a host whose exit it has not seen."""
 NOT_PAUSED = "the agent was killed or frozen before the pause"
 
 
@@ -148,7 +150,8 @@ class OutageRules:
         times = [job.ending.at]
         for node in filter(job.graces.is_planned, self.members):
             is_seen = node.exited_at is not None and not node.was_disturbed and not node.is_dead
-            times.append(node.exited_at if is_seen else job.ending.at + job.graces.get_longest_secs(node))
+            overdue_at = job.ending.at + job.graces.get_longest_secs(node) + OVERDUE_SECS
+            times.append(node.exited_at if is_seen else overdue_at)
         return max(times)
 
     def _observe_controller(self):
