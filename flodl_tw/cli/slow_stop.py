@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -11,6 +11,7 @@ from twisted.internet.task import deferLater
 from flodl_tw.cli.client import ControllerClient, RequestError
 from flodl_tw.core.formatting import describe_slow_stop
 from flodl_tw.core.json_fields import Fields, ShapeError, decode_object
+from flodl_tw.core.wire.assignment import CLUSTER_VARIABLE
 from flodl_tw.core.wire.grace import SLOW_STOP_SECS
 
 MAX_WAIT_SECS: Final = SLOW_STOP_SECS + 5
@@ -20,8 +21,13 @@ MAX_POLL_SECS: Final = 1.0
 REMEDY: Final = "repeat this command with --stop-grace 0"
 
 
+def is_in_rank(environ: Mapping[str, str]) -> bool:
+    """Return whether a rank has started this command. That rank cannot save until the command has returned."""
+    return "TORCHELASTIC_RUN_ID" in environ or CLUSTER_VARIABLE in environ
+
+
 async def wait_for_ranks(client: ControllerClient, write: Callable[[str], object]) -> None:
-    """Return once the ranks have exited, or have been named as slow. The caller may be one of them."""
+    """Return once the ranks have exited, or have been named as slow."""
     clock = client.clock
     deadline = clock.seconds() + MAX_WAIT_SECS
     delay = FIRST_POLL_SECS

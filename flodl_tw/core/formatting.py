@@ -175,7 +175,8 @@ def describe_slow_stop(ranks: Sequence[int], total: int, secs: int, remedy: str)
 
 def describe_kill(ranks: str, grace: float, *, has_shell: bool) -> str:
     """Say that ``ranks``, such as "ranks 0-3", outlasted the grace period."""
-    text = f"killed the remaining processes of {ranks} after --stop-grace ({grace:g} s); raise it if they were saving"
+    text = f"killed the remaining processes of {ranks} after a grace period of {grace:g} s"
+    text += "; if they were saving, pass a longer --stop-grace"
     return f"{text}, and end a wrapper script with exec python so that the signal arrives" if has_shell else text
 
 

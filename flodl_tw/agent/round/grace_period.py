@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -74,7 +75,7 @@ class GracePeriod:
         if self._began_at is None:
             self._set(secs)
         else:
-            self._set(min(self.children.grace, self.clock.seconds() - self._began_at + secs))
+            self._set(min(self.children.grace, math.ceil(self.clock.seconds() - self._began_at + secs)))
 
     def _set(self, secs: float) -> None:
         added_secs = secs - self.children.grace

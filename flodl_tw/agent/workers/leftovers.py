@@ -4,8 +4,8 @@
 How the rank ended                             What it left gets SIGTERM
 =============================================  =======================================================================
 It exited by itself with 0                     after 10 s, once nothing is writing
-It failed by itself, or a failure stopped it   once nothing is writing
-Any other stop, or a signal, ended it          at once, except that the first row applies to what it has started since
+It failed by itself, even during the stop      once nothing is writing
+A stop or a signal ended it                    at once, except that the first row applies to what it has started since
 =============================================  =======================================================================
 
 A wrapper script that a stop has ended always takes the last row, because its program has yet to learn of the stop.
@@ -21,8 +21,8 @@ from typing import Final
 
 from flodl_tw.agent.workers.guardian import find_descendants, find_late_processes
 from flodl_tw.agent.workers.spawn import Guardian
-from flodl_tw.agent.workers.write_watcher import MAX_WAIT_SECS, PAUSE_SECS, WriteWatcher
-from flodl_tw.core.formatting import format_timeout, join_truncated
+from flodl_tw.agent.workers.write_watcher import PAUSE_SECS, WriteWatcher
+from flodl_tw.core.formatting import join_truncated
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.util import proc
 
@@ -88,9 +88,7 @@ class Leftovers:
 
         if is_saving and watcher.has_written and not self._has_logged_wait:
             self._has_logged_wait = True
-            self._log(
-                f"waiting up to {format_timeout(MAX_WAIT_SECS)} for the writes of {describe_leftovers(pids)}", "info"
-            )
+            self._log(f"waiting for the writes of {describe_leftovers(pids)}", "info")
         return is_saving
 
     def update(self, left: Mapping[int, list[int]], now: float, console_bytes: int) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Final
 
-from flodl_tw.agent.workers.guardian import find_late_processes, get_boot_ticks, has_started_since
+from flodl_tw.agent.workers.guardian import find_descendants, find_late_processes, get_boot_ticks, has_started_since
 from flodl_tw.agent.workers.shells import is_shell
 from flodl_tw.agent.workers.write_watcher import PAUSE_SECS, SAMPLE_SECS, WriteWatcher
 from flodl_tw.util import proc
@@ -27,6 +27,26 @@ def _is_waiting_for_child(pid: int) -> bool:
 def may_be_wrapper(leader: int, program: int) -> bool:
     """Return whether a session's leader runs another program. ``program`` is its outermost Python, if it has one."""
     return program != leader or is_shell(leader) or _is_waiting_for_child(leader)
+
+
+def find_needed(leader: int, program: int, pids: Collection[int]) -> set[int]:
+    """Return the processes of a wrapper's session that must not get the late SIGTERM.
+
+    The wrapper may have forwarded the first signal. Its program then needs its workers to finish a long step.
+    """
+    # A wrapper such as uv forwards SIGTERM although it keeps SIGINT, so its program would get two.
+    needed = set() if is_shell(leader) else {leader}
+    if program == leader or _is_waiting_for_child(program):
+        return needed
+    workers = find_descendants({program}, pids)
+    return needed | (workers.union(filter(_is_tee, pids)) - {program})
+
+
+def _is_tee(pid: int) -> bool:
+    """Return whether the process is ``tee``, without which the program's next print would fail."""
+    with suppress(OSError):
+        return proc.read_name(pid) == "tee"
+    return False
 
 
 class WrapperWatcher:

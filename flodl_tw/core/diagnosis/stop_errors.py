@@ -98,4 +98,5 @@ def describe_stop_failure(ranks: str, error: str, *, is_shared: bool) -> str:
 
 def describe_peer_kill(grace: float) -> str:
     """Say that the peers of such a rank outlasted the grace period. NCCL waits for a dead rank until its timeout."""
-    return f"killed the remaining ranks after --stop-grace ({grace:g} s); they may have been waiting for a failed rank"
+    reason = "they may have been waiting for a failed rank"
+    return f"killed the remaining ranks after a grace period of {grace:g} s; {reason}"

@@ -56,6 +56,11 @@ class Barrier:
         return max(0.0, max(self.fences.values()) - self._seconds()) if self.fences else 0.0
 
     @property
+    def stop_secs(self) -> float:
+        """The time until every stopping host is overdue, or its fence has ended."""
+        return max(0.0, max(self._stopping.values(), default=-inf) - self._seconds())
+
+    @property
     def max_delay_secs(self) -> float:
         """The time until every hold has ended, and every stopping host is overdue."""
         deadline = max(chain(self._holds.values(), self._stopping.values()), default=None)

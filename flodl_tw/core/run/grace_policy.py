@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
-from flodl_tw.core.diagnosis.root_cause import is_stop_signal
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run.control_links import ControlLinks
 from flodl_tw.core.run.cycle import RoundCycle
@@ -97,8 +96,7 @@ class GracePolicy:
         if failure.kind is FailureKind.STOPPED:
             # A launcher also stops its controller when it gives up after a failure.
             return round_.first_failure is None or self.restarts.continues_on_failure
-        # A scheduler can kill a rank without a handler before any agent has noticed the signal.
-        return failure.kind is FailureKind.ABORTED or is_stop_signal(failure)
+        return failure.kind is FailureKind.ABORTED
 
     def set_period(self, secs: float) -> None:
         """Apply the operator's ``--stop-grace`` to the stop that is about to begin, or shorten the current one."""

@@ -44,7 +44,12 @@ class StoredResultTests(StoredJobTestCase):
 
     def test_gives_up_soon_after_the_grace_period(self):
         self.add(A, "failed", stop=STOP)
+        self.patch(job_end, "read_job_output", lambda *args: SimpleNamespace(is_final=True))
         self.assert_waits(40)
+
+    def test_waits_up_to_ten_more_minutes_for_a_background_save(self):
+        self.add(A, "failed", stop=STOP)
+        self.assert_waits(640)
 
 
 class LiveResultTests(SynchronousTestCase):
@@ -74,6 +79,10 @@ class LiveResultTests(SynchronousTestCase):
         self.reply = B
         self.assert_returns_after(1)
 
-    def test_waits_for_a_busy_launcher_until_soon_after_the_grace_period(self):
+    def test_waits_for_the_grace_period_and_a_background_save(self):
         self.reply = RequestError("timed out")
-        self.assert_returns_after(30)
+        self.assert_returns_after(630)
+
+    def test_waits_for_the_background_save_of_a_job_that_has_succeeded(self):
+        self.done = Deferred.fromCoroutine(job_end.wait_for_controller_exit(self, Fields({"job_id": A})))
+        self.assert_returns_after(610)

@@ -55,6 +55,16 @@ class WaitTests(OperatorTestCase):
         self.assertEqual(self.successResultOf(self.result), 0)
 
 
+class CallerTests(OperatorTestCase):
+    def test_command_in_a_rank_does_not_wait_for_that_rank(self):
+        pages = Pages(dict.fromkeys((b"/abort", b"/restart"), b'{"round": 0, "joined_hosts": 1}'))
+        client = self.client(StubTreq(pages))
+        self.patch(operator, "_change_run", lambda options, send, **rest: self.command(client, send))
+        for command in (operator.abort, operator.restart):
+            self.assertEqual(command({}, [], {"TORCHELASTIC_RUN_ID": "none"}), 0)
+        self.assertEqual(pages.requests, [b"/abort", b"/restart"])
+
+
 class PeriodTests(OperatorTestCase):
     def test_period_of_zero_is_sent(self):
         for send in (operator.send_abort, operator.send_restart):

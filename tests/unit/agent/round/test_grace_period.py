@@ -3,10 +3,11 @@
 from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 
-from flodl_tw.core.wire.extensions import HangDeclared
+from flodl_tw.core.wire.extensions import UNNEEDED, HangDeclared
 from flodl_tw.core.wire.grace import GraceGranted, StillStopping
+from flodl_tw.core.wire.interruptions import INTERRUPTING_SIGNALS
 from flodl_tw.core.wire.messages import Abort
-from flodl_tw.core.wire.notices import DRAFT, SUMMARY, Notice
+from flodl_tw.core.wire.notices import DRAFT, ROUND_END, SUMMARY, Notice
 from tests.unit.agent.outage_link import ENDED, AgreementTestCase
 
 LONG = GraceGranted(0, 600)
@@ -70,6 +71,38 @@ class GrantTests(GraceTestCase):
         for secs in (5, 300):
             self.receive(GraceGranted(0, secs, is_explicit=True))
             self.assert_grace(45)
+
+
+class EndedRunTests(GraceTestCase):
+    """A scheduler's signal has killed a rank of another host, and the controller has ended the run for that."""
+
+    def abort(self, *, is_unplanned=False):
+        for message in (Notice(ROUND_END, is_unplanned=is_unplanned), Notice(DRAFT), Abort("rank 1 got SIGTERM")):
+            self.receive(message)
+
+    def test_signal_gets_the_long_period_in_either_order(self):
+        for steps in ((self.abort, self.signal), (self.signal, self.abort)):
+            self.start()
+            steps[0]()
+            self.assert_grace(30)
+            steps[1]()
+            self.assert_grace(600)
+
+    def test_signal_after_a_crash_or_an_eviction_does_not(self):
+        for end in (lambda: self.abort(is_unplanned=True), lambda: self.receive(Abort("evicted"))):
+            self.start()
+            end()
+            self.signal()
+            self.assert_grace(30)
+
+
+class InterruptionTests(GraceTestCase):
+    def test_only_a_success_keeps_its_leftovers(self):
+        for reason in (UNNEEDED, *INTERRUPTING_SIGNALS):
+            self.start()
+            self.rank.running = False
+            self.receive(Abort(reason))
+            self.assertEqual(self.children.keeps_leftovers, reason == UNNEEDED)
 
 
 class ConnectionTests(GraceTestCase):

@@ -194,14 +194,16 @@ class FailureTests(FakeHostTestCase):
         self.wait(0)
         self.assertEqual(saver.signals, [SIGKILL])
 
-    def test_saver_of_a_peer_is_awaited_but_a_wrappers_program_is_not(self):
-        peer, wrapper = self.start_rank(ignores_sigterm=False), self.start_rank(ignores_sigterm=False, name="bash")
-        saver, program = self.fork_saver(peer), self.fork_saver(wrapper)
+    def test_saver_of_a_peer_that_raises_is_awaited_but_a_wrappers_program_is_not(self):
+        peer = self.start_rank()
+        wrappers = [self.start_rank(ignores_sigterm=False, name=name) for name in ("bash", "python")]
+        children = [self.fork_saver(rank) for rank in (peer, *wrappers)]
         self.wait(1)
         self.end(self.rank, 1)
         self.stop(is_last_round=False)
+        self.end(peer, 1)
         self.wait(20)
-        self.assertEqual((saver.signals, program.signals), ([], [SIGTERM]))
+        self.assertEqual([child.signals for child in children], [[], [SIGTERM], [SIGTERM]])
 
     def test_rank_that_uploads_after_its_exception_gets_no_signal_until_it_is_idle(self):
         self.rank.rates["read"] = MEGABYTE

@@ -23,6 +23,17 @@ class WrapperTests(FakeHostTestCase):
         self.assertEqual(self.program.signals, [SIGTERM, SIGKILL])
         self.assert_time(self.finished_at, 121)
 
+    def test_known_programs_workers_and_tee_are_kept_until_it_exits(self):
+        self.children.get_program = lambda session: self.program.pid
+        self.stop(name="bash")
+        worker, tee = self.fork(self.program), self.fork(self.rank, name="tee")
+        self.wait(60)
+        self.assertEqual((self.program.signals, worker.signals, tee.signals), ([SIGTERM], [], []))
+        self.end(self.program)
+        self.end(self.rank, 143)
+        self.wait(15)
+        self.assertEqual(worker.signals, [SIGTERM])
+
     def test_short_or_explicit_period_has_no_second_signal(self):
         for grace, is_explicit in ((30, False), (120, True)):
             self.setUp()

@@ -100,10 +100,10 @@ class CauseTests(GraceTestCase):
     def test_departure_does_not_shorten_a_restart(self):
         self.assert_granted(self.depart(self.restart(self.start()), "b"), 600)
 
-    def test_rank_that_dies_of_the_jobs_signal_first_leaves_its_peers_ten_minutes(self):
+    def test_signal_to_one_rank_is_a_failure(self):
         job = self.start(spares="", restarts=0)
         job["b"].fail(None, -15)
-        self.assert_granted(job.wait(2), 600)
+        self.assert_granted(job.wait(2))
 
     def test_failure_gets_no_grant(self):
         for restarts in (0, 1):
@@ -139,6 +139,10 @@ class WaitTests(GraceTestCase):
     def test_slow_host_is_awaited_for_its_grant(self):
         job = self.restart(self.start())
         self.assert_between(job.measure_loss("b"), 625, 631)
+
+    def test_countdown_to_the_join_timeout_allows_for_the_grant(self):
+        job = self.restart(self.start()).wait(500)
+        self.assertGreaterEqual(job.run.window.countdowns()[1], 125)
 
     def test_host_with_its_own_period_is_not_awaited_for_longer(self):
         job = self.restart(self.start(options=EXPLICIT_AGENT))
@@ -227,7 +231,7 @@ class SlowStopTests(GraceTestCase):
         self.send(job["a"], StillStopping(0, (0,), 570))
         self.send(job.wait(0.5)["b"], StillStopping(0, (1,), 570))
         wait = "waiting up to 9 min 30 s for ranks 0-1 to save and exit"
-        line = f"{wait}; to end the wait, run flodl-tw restart --stop-grace 0"
+        line = f"{wait}; to end the wait, run flodl-tw restart --stop-grace 0 HOST:PORT, with this controller's address"
         self.assertEqual([notice for notice in job.wait(5)["a"].list_notices() if "to save" in notice], [line])
 
     def test_host_names_only_its_own_ranks_of_the_latest_round(self):

@@ -96,7 +96,7 @@ class StoppingTests(WriterTestCase):
             self.send(0, RanksKilled(0, (0,), 3))
         self.advance(5)
         self.assertEqual(self.read().rounds[0].killed, KilledRanks((0, 2), 2, 3, has_shell=True))
-        self.assertRegex(self.format_stored(), r"ranks 0, 2 after --stop-grace \(3 s\).*exec python")
+        self.assertRegex(self.format_stored(), r"ranks 0, 2 after a grace period of 3 s.*exec python")
 
     def test_failed_saves_are_grouped_by_error(self):
         self.world.run.restart("new code", "here")
