@@ -32,7 +32,8 @@ class PlannedStopTests(AgentTestCase):
         nodes[0].send_signal(signal.SIGTERM)
         self.assertEqual([node.wait() for node in nodes], [143, 1, 143])
         self.assertEqual([node.out.count(b"saved") for node in nodes], [5, 4, 2])
-        self.assertEqual([len(node.lines("then SIGKILL in 30 s")) for node in nodes], [5, 4, 2])
+        self.assertEqual([len(node.lines("then SIGKILL in 600 s")) for node in nodes], [3, 3, 1])
+        self.assertEqual([len(node.lines("then SIGKILL in 120 s")) for node in nodes], [1, 1, 0])
 
     def test_ranks_exit_with_0(self):
         self.check_stops(0)

@@ -22,7 +22,7 @@ from tests.support.waiting import ReactorTestCase, waits
 def create_workers(*, is_cut_off=False, has_link_ended=False, is_controller_leaving=False, status=None):
     contact = SimpleNamespace(is_cut_off=is_cut_off, is_controller_leaving=is_controller_leaving, timeout_secs=300)
     link = SimpleNamespace(ended=has_link_ended, contact=contact, transport=status)
-    return SimpleNamespace(link=link, settings=SimpleNamespace(stop_grace=30))
+    return SimpleNamespace(link=link, children=SimpleNamespace(grace=30))
 
 
 class EarlierLaunchTests(ReactorTestCase):
