@@ -23,8 +23,8 @@ def find_max_wait(plan, options):
     """Return the seconds from the fault until the next world, or None if that world may wait for ten minutes."""
     if plan.cause is None:
         return BASE_SECS + NOTICE_SECS
-    # Without failover, the guardian of a killed agent shows that the ranks have exited by closing the connection.
-    is_exit_seen = plan.fate is None or (plan.fate == "kill" and not options.resume_timeout)
+    # Without failover, the guardian of a killed or frozen agent closes the connection once the ranks have exited.
+    is_exit_seen = plan.fate is None or (plan.fate in ("kill", "freeze") and not options.resume_timeout)
     if is_exit_seen:
         return LONG_SAVE_SECS - plan.delay + NOTICE_SECS
     return DEPARTURE_SECS + NOTICE_SECS if plan.cause == "departure" else None
