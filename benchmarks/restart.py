@@ -18,7 +18,8 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from benchmarks.revisions import interleave
+from benchmarks.figures import OURS
+from benchmarks.revisions import add_against_option, export_trees, interleave
 from benchmarks.shared import HERE, LAUNCHERS, TIMEOUT_SECS, BenchmarkParser, Comparison
 
 FAULTS = {"SIGKILL": signal.SIGKILL, "exception": signal.SIGUSR1}
@@ -70,7 +71,7 @@ def measure_restarts(
         yield f"{fault} to the script's first line", "s", started - failed
 
 
-def run_launcher(name: str, program: str, python: str, ranks: int, faults: list[str]) -> Iterator[Sample]:
+def run_launcher(name: str, tree: Path, program: str, python: str, ranks: int, faults: list[str]) -> Iterator[Sample]:
     environ = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
     if name == "torchrun":
         argv = [python, "-m", "torch.distributed.run", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]
@@ -81,7 +82,7 @@ def run_launcher(name: str, program: str, python: str, ranks: int, faults: list[
         # The failures are seconds apart, which would otherwise be delayed as a crash loop.
         argv = [str(Path(sys.executable).with_name("flodl-tw")), "launch", "--restart-backoff=0"]
         argv += ["--warm-restart"] if name == "warm" else []
-        environ |= {"PYTHON_EXEC": python, "LOGLEVEL": "INFO"}
+        environ |= {"PYTHON_EXEC": python, "LOGLEVEL": "INFO", "PYTHONPATH": str(tree)}
     argv += [
         f"--nproc-per-node={ranks}",
         f"--max-restarts={len(faults)}",
@@ -109,15 +110,24 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=2, help="ranks in the job")
     parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=list(PROGRAMS), help="programs to run")
     parser.add_torch_option(frameworks=True)
+    add_against_option(parser)
     options = parser.parse_options()
     table = Comparison()
-    for program in options.programs:
-        for index, name in enumerate(interleave(LAUNCHERS, options.turns)):
-            # Ranks of the first round were not forked, and take longer to exit.
-            faults = sorted(FAULTS, reverse=bool(index // len(LAUNCHERS) % 2))[: 1 if options.smoke else None]
-            for label, unit, value in run_launcher(name, program, options.torch_python, options.ranks, faults):
-                print(f"{program}, {name}: {label}: {value:.3g} {unit}", flush=True)
-                table.add_launcher(f"{program}: {label}", unit, name, value)
+    with export_trees(options.against) as trees:
+        contenders = {name: (name, OURS) for name in LAUNCHERS}
+        contenders |= {f"{mode} at {each}": (mode, each) for mode in ("warm", "cold") for each in options.against}
+        for program in options.programs:
+            for index, contender in enumerate(interleave(contenders, options.turns)):
+                name, revision = contenders[contender]
+                # Ranks of the first round were not forked, and take longer to exit.
+                faults = sorted(FAULTS, reverse=bool(index // len(contenders) % 2))[: 1 if options.smoke else None]
+                samples = run_launcher(name, trees[revision], program, options.torch_python, options.ranks, faults)
+                for label, unit, value in samples:
+                    print(f"{program}, {contender}: {label}: {value:.3g} {unit}", flush=True)
+                    if revision == OURS:
+                        table.add_launcher(f"{program}: {label}", unit, name, value)
+                    else:
+                        table.add(f"{program}: {label}, {name}", unit, revision, value)
     table.print()
 
 
