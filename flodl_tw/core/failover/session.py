@@ -129,9 +129,9 @@ class HostSession:
 
     def forget_grant(self) -> None:
         """Return to the host's own grace period, because it has no ranks."""
-        if self.member is not None:
-            self.state.grace_secs = self.member.offer.options.lease_grace or 0
-            self.state.grant = self._saved_grant = None
+        assert self.member is not None
+        self.state.grace_secs = self.member.offer.options.lease_grace or 0
+        self.state.grant = self._saved_grant = None
 
     def send_abort(self, reason: str) -> None:
         if self.state.abort_reason is not None:

@@ -67,11 +67,9 @@ class GracePolicy:
     def request_restart(self, secs: float | None) -> None:
         """Keep the period for the operator's restart. The round may still end for another reason, or not at all."""
         round_ = self.cycle.current
-        if round_ is not None:
-            is_explicit = secs is not None
-            round_.grants.requested = GraceGranted(
-                round_.world.round, LONG_GRACE if secs is None else secs, is_explicit
-            )
+        assert round_ is not None
+        is_explicit = secs is not None
+        round_.grants.requested = GraceGranted(round_.world.round, LONG_GRACE if secs is None else secs, is_explicit)
 
     def handle_restart(self, round_: Round, cause: RestartCause) -> None:
         """Handle the end of a round, before its hosts learn of it."""
@@ -108,11 +106,11 @@ class GracePolicy:
     def restore(self, member: Member, grant: GraceGranted, secs: float) -> None:
         """Adopt a grant of the previous controller. ``secs`` is the longest period that the host may be using."""
         round_ = self._round
-        if round_ is not None and member in round_.members:
-            self._record_period(round_, member, secs)
-            if round_.grants.latest is None:
-                round_.grants.latest = grant
-                round_.grants.unsent = dict.fromkeys(round_.members)
+        assert round_ is not None
+        self._record_period(round_, member, secs)
+        if round_.grants.latest is None:
+            round_.grants.latest = grant
+            round_.grants.unsent = dict.fromkeys(round_.members)
 
     def repeat(self, member: Member) -> None:
         """Send a frozen agent its grant again. Its guardian reports the ranks' exit only if a frame is unread."""

@@ -127,6 +127,9 @@ class CauseTests(GraceTestCase):
         job.run.request_restart("wrong imports")
         self.assert_granted(job.wait(1))
 
+    def test_host_that_cannot_restart_gets_the_period_of_an_abort(self):
+        self.assert_granted(self.abort(self.start(options=replace(DEFAULT_AGENT, ready_secs=None))), 600)
+
     def test_job_without_a_world_grants_nothing(self):
         job = Job(self.kernel, rounds(2), "a")
         job.run.grace.handle_launcher_signal()
@@ -218,6 +221,13 @@ class OperatorPeriodTests(GraceTestCase):
     def test_aborted_host_cannot_stay_for_longer_than_its_period(self):
         job = self.abort(self.start(), 40)
         self.assert_between(job.measure_loss("b"), 65, 71)
+
+    def test_frozen_agent_gets_a_frame_that_its_guardian_can_see(self):
+        for stop, count in ((self.restart, 2), (lambda job: job["a"].fail() or job.wait(2), 0)):
+            job = self.start()
+            stop(job)
+            self.assertTrue(job.run.handle_freeze(job.run.ledger.member("b")))
+            self.assertEqual(len(job.wait(1)["b"].list_received(GraceGranted)), count)
 
     def test_aborted_host_that_freezes_is_disconnected(self):
         job = self.abort(self.start())
