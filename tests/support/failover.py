@@ -9,7 +9,7 @@ from tests.loopback.agents import SH, TOKEN, AgentTestCase, Command
 from tests.loopback.process import Twistd
 
 ENVIRON = {"FLODL_JOIN_TOKEN": TOKEN}
-RANK = (*SH, 'trap "exit 0" TERM; echo "round $TORCHELASTIC_RESTART_COUNT pid $$"; sleep 600 & wait')
+RANK = (*SH, 'sleep 600 & trap "kill $!; exit 0" TERM; echo "round $TORCHELASTIC_RESTART_COUNT pid $$"; wait')
 """Exits with 0 on SIGTERM."""
 
 
