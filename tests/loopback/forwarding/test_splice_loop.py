@@ -108,6 +108,9 @@ class SpliceLoopTests(unittest.TestCase):
             self.loop.doRead()
             if pair.up.bytes_in_pipe:
                 return
+            if pair.up.held:
+                # The target filled up during a copy, and the loop splices only once it has room again.
+                drain(pair.backend)
         self.fail("no byte stayed in a pipe")
 
     def test_small_message_is_copied_and_stream_is_spliced(self) -> None:
