@@ -261,7 +261,8 @@ class SimulationTestCase(ClusterTestCase):
             self.ending = None
         self.settings = ControllerSettings.from_options(self.options, {"FLODL_JOIN_TOKEN": TOKEN.hex()})
         if self.plan.has_launcher:
-            self.settings = replace(self.settings, run=replace(self.settings.run, first_host="a"))
+            run = replace(self.settings.run, first_host="a", is_job=bool(self.plan.slurm_step))
+            self.settings = replace(self.settings, run=run)
         process = self.process = ControllerProcess(self, self.settings)
         self.is_listening = True
         process.server.controller.journal.listen(self._handle_event)

@@ -251,6 +251,13 @@ class Hardware(IdleCollector):
     def __init__(self, node, reply_secs):
         self.node, self.reply_secs = node, reply_secs
         self.changes = []
+        self.oom_kills = 0
+
+    def start_round(self, describe_job):
+        self.oom_kills = 0
+
+    def count_oom_kills(self):
+        return self.oom_kills
 
     async def handle_request(self, request):
         await deferLater(self.node.clock, self.reply_secs)
@@ -302,6 +309,7 @@ class Node(Host):
         self.size, self.node_rank = size, node_rank
         fields = {"nnodes": job.plan.nnodes, "node_rank": node_rank, "own_store": job.plan.has_failover}
         fields["command_digest"] = "train.py" if job.plan.nnodes else ""
+        fields["slurm_step"] = job.plan.slurm_step
         self.own_grace = job.plan.get_grace(len(job.hosts))
         fields["has_default_grace"] = self.own_grace is None
         fields["stop_grace"] = grace = self.own_grace or job.plan.grace

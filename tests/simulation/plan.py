@@ -34,6 +34,8 @@ class Plan:
     """The ranks' reaction to a forwarded signal, such as SIGUSR1."""
     has_launcher: bool = False
     """Whether the controller runs in the first node's ``launch`` process."""
+    slurm_step: str = ""
+    """The ``JOB.STEP`` that has started the hosts."""
     reply_secs: tuple = (0,)
     """The times that a host may take to report the changes in its hardware."""
     work_secs: float = 6

@@ -362,6 +362,13 @@ class Scenarios:
         self.assertIs(self.current.state.first_restart_cause.kind, FailureKind.HANG)
         self.assert_statuses(0, 0)
 
+    def test_oom_kill_behind_a_success_is_recorded_for_a_slurm_step(self):
+        _, b = self.start(nnodes=(2, 2), slurm_step="7.0")
+        run = self.current
+        b.hardware.oom_kills = 1
+        self.assert_statuses(0, 0)
+        self.assertEqual(run.latest_round.oom_host, "b")
+
     def test_controller_can_be_stopped_twice(self):
         self.start()
         controller = self.process.server.controller

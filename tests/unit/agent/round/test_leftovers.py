@@ -7,9 +7,10 @@ from flodl_tw.agent.outcome import ALL_CLEAN, stopped
 from flodl_tw.agent.round import worker_group
 from flodl_tw.agent.workers import exit_watcher
 from flodl_tw.core.wire.extensions import UNNEEDED, RoundEnded
+from flodl_tw.core.wire.hidden_losses import OomKillCounted, SaveLost
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.core.wire.notices import DRAFT, ROUND_END, Notice
-from tests.unit.agent.outage_link import RoundTestCase
+from tests.unit.agent.outage_link import OUTAGE_SECS, RoundTestCase
 
 FAILURE = Notice(ROUND_END, ("a crash",), "error", is_unplanned=True)
 SUMMARY = Notice(DRAFT, ("failed",), "error")
@@ -76,3 +77,34 @@ class LeftoverTests(RoundTestCase):
             self.receive(Abort(UNNEEDED))
             self.children.on_unfinished_writes(is_stopped)
             self.assertEqual(self.finish().status, status)
+
+
+class SlurmStepTests(RoundTestCase):
+    """The host of a Slurm step tells the controller what happens to its leftovers after the success."""
+
+    def setUp(self):
+        self.start(slurm_step="7.0")
+        self.sent = []
+        encode = self.link.talk.encode_extension
+        self.link.talk.encode_extension = lambda message: self.sent.append(message) or encode(message)
+        self.children.is_success_final = self.children.can_outlast_grace = False
+        self.rank.running = False
+        self.children._exited(self.rank, 0)
+        self.children.on_leftovers()
+        self.receive(Abort(UNNEEDED))
+        self.children.on_wait()
+
+    def test_lost_save_is_reported(self):
+        self.children.on_unfinished_writes(True)
+        self.assertIn(SaveLost(), self.sent)
+
+    def test_oom_kill_of_a_leftover_is_reported(self):
+        self.group.count_oom_kills = lambda: 1
+        self.children._all_gone()
+        self.assertIn(OomKillCounted(0), self.sent)
+
+    def test_outage_does_not_disturb_the_leftovers(self):
+        self.cut(3 * OUTAGE_SECS)
+        self.assertEqual((self.children.requests, self.children.deadline), ([], None))
+        self.children._all_gone()
+        self.assertEqual(self.successResultOf(self.group.done), ALL_CLEAN)

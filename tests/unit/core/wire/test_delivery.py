@@ -17,7 +17,12 @@ class DeclarationTests(unittest.TestCase):
         late = {kind for kind in FrameKind if Delivery.AFTER_ABORT in get_delivery(kind)}
         sessions = (resume.Goodbye.KIND, resume.Renew.KIND, resume.Numbered.KIND)
         evidence = (FrameKind.REPORT, requests.OutputChunk.KIND, kills.RanksKilled.KIND, stop_failures.StopFailed.KIND)
-        for_report = (steps.StepReport.KIND, lost_stdout.StdoutLost.KIND)
+        for_report = (
+            steps.StepReport.KIND,
+            lost_stdout.StdoutLost.KIND,
+            FrameKind.OOM_KILL_COUNTED,
+            FrameKind.SAVE_LOST,
+        )
         self.assertEqual(
             late,
             {*evidence, *for_report, grace.StillStopping.KIND, notices.Notice.KIND, FrameKind.CLIENT_ANSWER, *sessions},
