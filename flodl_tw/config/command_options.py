@@ -4,6 +4,7 @@ The tests are in ``tests/unit/config/test_declarations.py``.
 """
 
 from flodl_tw.config import shared_options as shared
+from flodl_tw.config.batch_options import build_batch_command
 from flodl_tw.config.launch_options import build_launch_command
 from flodl_tw.config.option import Argument, Command, Group
 from flodl_tw.config.value_types import (
@@ -302,4 +303,5 @@ COMMANDS = {
         argument=Argument("file", "FILE", "Log from --event-log or GET /runs/RUN_ID.", is_required=True),
     ),
 }
-COMMANDS = {"launch": build_launch_command(COMMANDS["run"], COMMANDS["join"]), **COMMANDS}
+_LAUNCH = build_launch_command(COMMANDS["run"], COMMANDS["join"])
+COMMANDS = {"launch": _LAUNCH, "batch": build_batch_command(_LAUNCH), **COMMANDS}

@@ -13,7 +13,7 @@ from flodl_tw.config.value_types import Flag, Repeated
 
 ALL_COMMANDS = {**COMMANDS, "controller": CONTROLLER}
 COMMAND_GROUPS = {
-    "Run a job": ("launch", "run"),
+    "Run a job": ("launch", "batch", "run"),
     "Inspect a job": ("jobs", "status", "report", "stacks", "logs", "events", "wait"),
     "Control a job": ("restart", "abort", "exclude", "include"),
     "Use a separate controller": ("controller", "join", "token", "start", "runs"),

@@ -27,5 +27,5 @@ Signals
 Ending
     The local agents finish first. Unless a signal has stopped this node, its controller then stays up until the run
     ends, because other nodes may still be training. The report comes last, since stopping the controller can be what
-    gives the run its result.
+    gives the run its result. Under Slurm, the result also goes to ``flodl-tw batch``, if that has started the step.
 """

@@ -35,6 +35,12 @@ def is_placeholder(name: str, value: object) -> bool:
     return name == LOG_DIR.name and value in ("", os.devnull)
 
 
+def omit_cluster_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    # These variables may be set for flodl-tw controller, which has the same options.
+    ignored = {environment_name(option.name) for option in (opt.CLUSTER, opt.BACKEND)}
+    return {name: text for name, text in environ.items() if name not in ignored}
+
+
 def read_own_options(args: Mapping[str, object], environ: Mapping[str, str]) -> OptionReader:
     """Return the options that the command line and the variables set, without the defaults of accelerate or Slurm."""
     accepted = _select_variables(environ)

@@ -8,8 +8,10 @@ from typing import Final, Protocol
 
 from flodl_tw.agent.evidence.memory import Memory
 from flodl_tw.agent.outcome import ALL_CLEAN, Outcome, aborted
+from flodl_tw.batch.result import Training, send_result
 from flodl_tw.config import command_options, controller_options, shared_options
 from flodl_tw.config.reader import OptionReader
+from flodl_tw.controller.controller import Controller
 from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.launch.node import LocalController
@@ -128,6 +130,8 @@ class Job:
         await reporter.finish(server)
 
         status = outcome.status or controller.stop_status or (aborted(str(failure)).status if failure else 0)
+        if server is not None:
+            self._tell_batch(server.controller, status)
         if status and controller.writes_error_file:
             if failure:
                 cause = str(failure)
@@ -139,6 +143,16 @@ class Job:
                 cause = "the launcher received a signal"
             await reporter.write_error_file(outcome.error_record, cause, status)
         return status
+
+    def _tell_batch(self, controller: Controller, status: int) -> None:
+        """Hand the result to ``flodl-tw batch``, which may have started this Slurm step."""
+        settings = self.reporter.settings
+        if settings.slurm_step and settings.token is not None:
+            round_ = controller.run.latest_round
+            oom_host = None if round_ is None else round_.oom_host
+            send_result(
+                settings.token, Training.from_report(controller.build_report(), status, settings.slurm_step, oom_host)
+            )
 
     def _record_losses(self) -> None:
         """Record what no agent has reported, because it happened over ssh or after the ranks' exits."""

@@ -10,11 +10,19 @@ from twisted.internet.interfaces import (
     IReactorSocket,
     IReactorTCP,
     IReactorTime,
+    IReactorUNIXDatagram,
 )
 
 
 class IReactor(
-    IReactorCore, IReactorTime, IReactorTCP, IReactorSocket, IReactorProcess, IReactorFromThreads, IReactorInThreads
+    IReactorCore,
+    IReactorTime,
+    IReactorTCP,
+    IReactorUNIXDatagram,
+    IReactorSocket,
+    IReactorProcess,
+    IReactorFromThreads,
+    IReactorInThreads,
 ):
     def run(installSignalHandlers: bool = True) -> None:  # noqa: N803, N805  Twisted's
         """Run the event loop, optionally handling signals and child exits."""

@@ -1,0 +1,224 @@
+"""Waits for the training's step, stops it at a signal, and then ends or requeues the job.
+
+The tests are in ``tests/unit/batch/test_supervisor.py``.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from signal import SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1
+from typing import Any, Final, TypeVar
+
+from twisted.internet import defer
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+
+from flodl_tw.agent.outcome import SIGNAL_BASE, signal_name
+from flodl_tw.batch.extra_run import ExtraRun
+from flodl_tw.batch.result import Training
+from flodl_tw.batch.slurm_job import JobState, SlurmError, SlurmJob
+from flodl_tw.batch.verdict import OUT_OF_TIME, Action, Ending, Verdict, decide, is_cut_short
+from flodl_tw.core.errors import TRANSIENT
+from flodl_tw.core.sanitize import make_printable
+from flodl_tw.core.status.report import ABORTED
+from flodl_tw.util.one_shot import OneShot
+
+SIGNALS: Final = (SIGUSR1, SIGTERM, SIGINT, SIGHUP, SIGQUIT)
+"""SIGUSR1 announces the time limit. The others end the job."""
+LEAD_SECS: Final = 180
+"""The template asks for its signal this long before the time limit."""
+MAX_BRIEF_SECS: Final = LEAD_SECS + 60
+"""With such a limit, the signal comes as the job starts, because Slurm may send it a minute early."""
+REQUEUE_SECS: Final = 30
+"""Time for all attempts to requeue the job before its limit."""
+ABORT_RETRY_SECS: Final = 2
+STEP_POLL_SECS: Final = 20
+FLUSH_SECS: Final = 10
+"""Time for ``srun`` to print the last output of a step that has ended."""
+REMOVAL_SECS: Final = 480
+"""Time for Slurm to remove a node that has left. It notices that some time after SlurmdTimeout."""
+REMOVAL_POLL_SECS: Final = 60
+
+Result = TypeVar("Result")
+
+
+@dataclass(eq=False)
+class Supervisor:
+    clock: IReactorTime
+    job: SlurmJob
+    extra_run: ExtraRun
+    nodes: int
+    run_blocking: Callable[[Callable[[], Any]], Deferred[Any]]
+    abort: Callable[[str], Awaitable[bool]]
+    """Asks the controller to stop the run for a reason, and returns whether it has answered."""
+    kill_srun: Callable[[], None]
+    log: Callable[[str], None]
+    wall_clock: Callable[[], float] = time.time
+
+    def __post_init__(self) -> None:
+        self.stop_signal: int | None = None
+        """The signal of which this process must die, once the ranks have saved."""
+        self._training: Training | None = None
+        self._signaled_at: float | None = None
+        self._first_state: OneShot[JobState | None] = OneShot()
+        self._stopped: OneShot[None] = OneShot()
+        self._stopping: Deferred[None] = defer.succeed(None)
+        self._requeueing: Deferred[None] | None = None
+        self._has_srun_exited = False
+        self._has_killed_srun = False
+
+    async def run(self, srun: Deferred[int]) -> int:
+        """Return the job's exit status. ``srun`` fires with that of the launchers' step."""
+        self._call(self.job.read).addCallback(self._first_state.fire)
+        # Under cgroups, Slurm kills srun once this process has exited, which would cut off the output of a save.
+        srun_status = await srun
+        self._has_srun_exited = True
+
+        status = TRANSIENT if self.stop_signal else await self._end(None if self._has_killed_srun else srun_status)
+        await self._stopping
+        return SIGNAL_BASE + self.stop_signal if self.stop_signal else status
+
+    def _call(self, work: Callable[[], Result]) -> Deferred[Result]:
+        return self.run_blocking(work)
+
+    # While the step runs
+
+    def handle_result(self, training: Training) -> None:
+        if self._training is None:
+            self._training = training
+            Deferred.fromCoroutine(self._watch_srun(training.step))
+
+    async def _watch_srun(self, step: str) -> None:
+        """Kill an ``srun`` that outlives its step. It never returns if it has missed a task's exit in an outage."""
+        while not self._has_srun_exited:
+            await deferLater(self.clock, STEP_POLL_SECS)
+            # Other nodes may still be saving, so no time limit would do.
+            if not self._has_srun_exited and await self._call(lambda: self.job.has_step_ended(step)):
+                break
+
+        await deferLater(self.clock, FLUSH_SECS)
+        if not self._has_srun_exited:
+            self._has_killed_srun = True
+            self.kill_srun()
+
+    def handle_signal(self, number: int) -> None:
+        if number == SIGUSR1:
+            Deferred.fromCoroutine(self._handle_time_limit())
+        elif self.stop_signal is None:
+            self.stop_signal = number
+            self._stopping = Deferred.fromCoroutine(self._handle_stop(number))
+            self._stopped.fire(None)
+
+    async def _handle_stop(self, number: int) -> None:
+        state = await self._call(lambda: self.job.read(attempts=1))
+        # Otherwise Slurm is ending the job, and has signaled the launchers too.
+        if state is None or state.is_running:
+            Deferred.fromCoroutine(self._stop_training(f"the batch script received {signal_name(number)}"))
+        # Slurm also sends SIGTERM when a preemption's GraceTime expires.
+        if state is not None and state.is_preempted and await self._call(self.job.has_grace_time):
+            await self._expect_extra_run()
+
+    async def _handle_time_limit(self) -> None:
+        signaled_at = self.wall_clock()
+        if await self._is_brief():
+            self.log(f"job {self.job.name} has a time limit of at most four minutes, so it will not be requeued there")
+            return
+        if self._signaled_at is not None:
+            return
+
+        self._signaled_at = signaled_at
+        Deferred.fromCoroutine(self._stop_training("job time limit reached"))
+        state = await self._call(lambda: self.job.read(attempts=1))
+        left_secs = signaled_at + LEAD_SECS - self.wall_clock() if state is None else state.left_secs
+        if left_secs == math.inf:
+            return
+
+        # Slurm does not requeue a job that reaches its limit. After this requeue, the ranks still have KillWait.
+        await deferLater(self.clock, max(0, left_secs - REQUEUE_SECS))
+        if not self.stop_signal and is_cut_short(self._training, signaled_at):
+            await self._requeue(OUT_OF_TIME)
+
+    async def _is_brief(self) -> bool:
+        """Return whether every run of this job would get its signal before it has trained."""
+        state = await self._first_state.wait()
+        if state is not None and state.limit_secs <= MAX_BRIEF_SECS:
+            # An administrator may have raised the limit since.
+            state = await self._call(self.job.read) or state
+        return state is not None and state.limit_secs <= MAX_BRIEF_SECS
+
+    async def _stop_training(self, reason: str) -> None:
+        """Stop the ranks through the controller. A signal to the step would also reach their helper processes."""
+        # The controller may not be listening yet.
+        while not (self._training or self._has_srun_exited or await self.abort(reason)):
+            await deferLater(self.clock, ABORT_RETRY_SECS)
+
+    # After the step
+
+    async def _end(self, srun_status: int | None) -> int:
+        # A signal that has arrived takes effect only after this answer.
+        await self._first_state.wait()
+        state, verdict = await self._decide(srun_status)
+        if verdict.action is Action.COMPLETE:
+            status = 0
+        else:
+            status = srun_status or (self._training and self._training.status) or TRANSIENT
+
+        if self.stop_signal:
+            return status
+        if verdict.action is Action.REQUEUE:
+            await self._requeue(verdict, is_preempted=state is not None and state.is_preempted)
+            return status
+
+        if verdict.reason:
+            self.log(make_printable(f"job {self.job.name} has failed, because {verdict.reason}"))
+        if state is not None and state.is_running and self.extra_run.is_expected:
+            await self._prevent_extra_run(status)
+        return status
+
+    async def _decide(self, srun_status: int | None) -> tuple[JobState | None, Verdict]:
+        """Return the job's last state and its verdict, after any wait for Slurm to remove a node."""
+        deadline = self.clock.seconds() + REMOVAL_SECS
+        has_waited = False
+        while True:
+            state = await self._call(self.job.read)
+            verdict = decide(Ending(self._training, srun_status, self._signaled_at), state, self.nodes)
+            if verdict.action is not Action.AWAIT_REMOVAL or self.stop_signal or self.clock.seconds() >= deadline:
+                return state, verdict
+
+            if not has_waited:
+                has_waited = True
+                self.log(f"waiting up to {REMOVAL_SECS} s for Slurm to remove the lost node")
+            with suppress(defer.TimeoutError):
+                await self._stopped.wait().addTimeout(REMOVAL_POLL_SECS, self.clock)
+
+    async def _requeue(self, verdict: Verdict, *, is_preempted: bool = False) -> None:
+        if is_preempted:
+            await self._expect_extra_run()
+        # The step can end while the requeue before the time limit is under way.
+        if self._requeueing is None:
+            self._requeueing = Deferred.fromCoroutine(self._request_requeue(verdict))
+        await self._requeueing
+
+    async def _request_requeue(self, verdict: Verdict) -> None:
+        self.log(f"requeueing job {self.job.name}, because {verdict.reason}")
+        try:
+            await self._call(self.job.requeue)
+        except SlurmError as error:
+            self.log(make_printable(f"cannot requeue job {self.job.name} ({error}); submit it again to resume"))
+
+    async def _expect_extra_run(self) -> None:
+        if await self._call(self.job.has_extra_run):
+            self.extra_run.expect()
+
+    async def _prevent_extra_run(self, status: int) -> None:
+        if self._training is not None and self._training.result == ABORTED:
+            # A job that is cancelled has no extra run.
+            self.extra_run.forget()
+            await self._call(self.job.cancel)
+        else:
+            self.extra_run.record_end(status)
