@@ -55,8 +55,6 @@ def report(args: Mapping[str, object], program: list[str], environ: Mapping[str,
             raise unwritable_error("--html", Path(page), error) from None
 
     if options[opt.REPORT_JSON]:
-        # The space after each colon must stay. Users' copies of deploy/slurm/train.sbatch search this text
-        # for patterns such as '"state": "stopped"'; tests/compat/test_slurm_template.py lists them.
         printer.show(json.dumps(found.as_json()))
     elif not page:
         printer.show("\n".join(format_report(found)))

@@ -21,7 +21,7 @@ from tests.support.repository import DEPLOY
 
 FILES = [path for path in DEPLOY.rglob("*") if path.is_file() and path.suffix != ".md"]
 CONTROLLER = "twistd -n --pidfile= flodl-controller"
-COMMAND = re.compile(rf"({CONTROLLER}|flodl-tw (?:join|launch|token|abort)) (.*?)(?= -- | [&|>]|$)", re.MULTILINE)
+COMMAND = re.compile(rf"({CONTROLLER}|flodl-tw (?:join|launch)) (.*?)(?= -- | [&|>]|$)", re.MULTILINE)
 
 
 @cache
@@ -58,7 +58,7 @@ def commands() -> Iterator[tuple[str, list[str]]]:
 
 class DeploymentTests(unittest.TestCase):
     def test_commands_parse(self) -> None:
-        count = {"flodl-controller": 0, "join": 0, "launch": 0, "token": 0, "abort": 0}
+        count = {"flodl-controller": 0, "join": 0, "launch": 0}
         for command, argv in commands():
             with self.subTest(command=command, argv=argv):
                 name = command.split()[-1]
@@ -71,7 +71,7 @@ class DeploymentTests(unittest.TestCase):
                 else:
                     own_args = split_arguments(argv)[0] if name == "launch" else argv
                     build_parser(name).parse_args([name, *own_args])
-        self.assertEqual(count, {"flodl-controller": 3, "join": 2, "launch": 3, "token": 1, "abort": 1})
+        self.assertEqual(count, {"flodl-controller": 3, "join": 2, "launch": 2})
 
     def test_launch_job_finds_its_first_pod(self) -> None:
         job, service, _ = load_objects("launch.yaml")

@@ -1,4 +1,4 @@
-"""The guide's Apptainer command on a real Slurm, by itself and in ``deploy/slurm/train.sbatch``."""
+"""The guide's Apptainer command on a real Slurm, by itself and under ``flodl-tw batch``."""
 
 import shlex
 import unittest
@@ -7,7 +7,6 @@ from tests.real.apptainer.cases import UNPRIVILEGED, needs_apptainer, prepare_ho
 from tests.real.apptainer.image import PROGRAMS
 from tests.real.slurm.cases import SlurmTestCase
 from tests.real.slurm.cluster import RELEASE
-from tests.support.repository import ROOT
 
 CONTAINER = 'apptainer exec --nv "$IMAGE"'
 HIDDEN_STEP = "not set although srun started this command"
@@ -27,11 +26,8 @@ class SlurmTests(SlurmTestCase):
         self.wait_for_events(2, "start", world_size=2)
 
     def start_template(self, container=CONTAINER):
-        template = (ROOT / "deploy/slurm/train.sbatch").read_text()
-        template = template.replace("    flodl-tw launch --nnodes", f"    {container} flodl-tw launch --nnodes")
-        self.assertIn(container, template)
-        (self.home / "train.sbatch").write_text(template)
-        self._sbatch("-N2 --gpus-per-node=1 train.sbatch python train.py")
+        self.cluster.environ["FLODL_TW_SRUN"] = container.replace("$IMAGE", self.cluster.environ["IMAGE"])
+        self.submit_template("-N2", "python train.py")
         self.wait_for_events(2, "start", world_size=2)
 
     def assert_scancel_saves(self):
@@ -54,6 +50,12 @@ class SlurmTests(SlurmTestCase):
         resumed = self.wait_for_events(2, "start", requeues=1)
         self.assert_completes(2)
         self.assertEqual([event["step"] for event in self.find_events("saved")], [event["step"] for event in resumed])
+
+    def test_batch_needs_no_shared_directory(self):
+        container = "apptainer exec --no-home --no-mount cwd,tmp --cwd / $IMAGE"
+        for status, state in ((0, "COMPLETED"), (42, "FAILED")):
+            self.submit("-N2", f"exec flodl-tw batch --srun \"{container}\" -- sh -c 'exit {status}'")
+            self.assert_ends(state, status)
 
     @unittest.skipUnless(RELEASE, "this Slurm has no cgroups")
     def test_scancel_saves_under_cgroups(self):

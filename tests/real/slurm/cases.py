@@ -66,6 +66,13 @@ class SlurmTestCase(unittest.TestCase):
     def touch(self, name):
         (self.home / name).touch()
 
+    def write_script(self, name, text):
+        """Create a shell script in the home directory, and return its path."""
+        path = self.home / name
+        path.write_text(f"#!/bin/sh\n{text}\n")
+        path.chmod(0o755)
+        return str(path)
+
     def submit(self, options, script):
         (self.home / "job.sh").write_text(f"#!/bin/bash\n{script}\n")
         self._sbatch(f"{options} job.sh")
@@ -115,10 +122,13 @@ class SlurmTestCase(unittest.TestCase):
         """Submit a short job of higher priority that needs the first node."""
         self.shell("sbatch --partition=urgent --nodelist=node1 --exclusive --output=/dev/null --wrap=true")
 
-    def resume_after_requeue(self):
-        """Wait until the job is requeued, and skip the two minutes for which Slurm would delay it."""
+    def wait_for_requeue(self):
         self.wait_until(lambda: self.query_job()["JobState"] in ("PENDING", *FINAL_STATES))
         self.assertEqual(self.query_job()["JobState"], "PENDING")
+
+    def resume_after_requeue(self):
+        """Wait until the job is requeued, and skip the two minutes for which Slurm would delay it."""
+        self.wait_for_requeue()
         self.wait_until(lambda: not self.shell("squeue --noheader --partition=urgent"))
         # A node rejects a credential from the same second in which it revoked the previous one.
         time.sleep(2)

@@ -38,6 +38,7 @@ class DdpTests(SlurmTestCase):
         self.assert_right_weights(0)
 
     def test_survivors_resume_after_a_node_dies(self):
+        self.cluster.environ["FLODL_TW_MIN_NODES"] = "2"
         self.submit_template("-N3", self.program)
         self.wait_for_events(3, "step", step=21)
         self.cluster.crash("node2")

@@ -1,4 +1,4 @@
-"""What ``train.sbatch`` does about missing nodes and failures, with and without ``--auto-resume``."""
+"""What ``batch`` does about missing nodes and failures, with and without ``--min-nodes``."""
 
 import json
 import shutil
@@ -16,9 +16,10 @@ WARNING = "may not save"
 
 
 class RequeueTestCase(SlurmTestCase):
-    def disconnect(self, node, secs):
+    def disconnect(self, node, secs, meanwhile=lambda: None):
         # A detached port would otherwise answer ARP for the bridge's address, and then accept the node's packets.
         self.shell(f"ip link set {node} arp off nomaster")
+        meanwhile()
         time.sleep(secs)
         self.shell(f"ip link set {node} master br0")
 
@@ -27,12 +28,9 @@ class RequeueTestCase(SlurmTestCase):
         self.assertEqual(self.query_job()["Restarts"], "0")
 
 
-class AutoResumeTests(RequeueTestCase):
-    def setUp(self):
-        super().setUp()
-        self.cluster.environ["FLODL_TW_AUTO_RESUME"] = "1"
-
+class AllNodesTests(RequeueTestCase):
     def test_trainer_has_the_weights_of_an_undisturbed_run_after_a_node_dies(self):
+        self.cluster.environ["FLODL_TW_AUTO_RESUME"] = "1"
         shutil.copy(ROOT / "tests/real/resume/programs/unaware.py", self.home)
         program = f"{framework_env.DIRECTORY}/bin/python {self.home}/unaware.py"
         case = json.dumps({"folds": ["saves"], "faults": [["step", 13, 1, "hang"]]})
@@ -49,11 +47,38 @@ class AutoResumeTests(RequeueTestCase):
         self.assertEqual(self.read("model-0"), (self.home / "undisturbed/model-0").read_text())
 
     @full_only
+    def test_job_is_requeued_after_a_node_dies_and_never_shrinks(self):
+        self.cluster.environ["FLODL_TW_OUTAGE_TIMEOUT"] = "25"
+        self.submit_template("-N2")
+        self.wait_for_events(2, "start")
+        self.lose("node2")
+        self.resume_after_requeue()
+        self.assert_completes(2)
+        self.assertEqual({event["world_size"] for event in self.find_events("start")}, {2})
+
+    @full_only
     def test_job_waits_for_a_late_node(self):
-        check = "[ $(hostname) != node2 ] || sleep 75"
-        self.cluster.environ |= {"FLODL_TW_HEALTH_CHECK": check, "FLODL_TW_HEALTH_CHECK_TIMEOUT": "180"}
+        self.cluster.environ["SLURM_TASK_PROLOG"] = self.write_script("prolog", "[ $(hostname) != node2 ] || sleep 75")
         self.submit_template("-N2")
         self.assert_completes(2)
+
+    def finish_during_an_outage(self, secs):
+        """Let the second node's rank finish before an outage, and the first node's during it."""
+        self.cluster.environ["FLODL_TW_OUTAGE_TIMEOUT"] = "25"
+        self.submit_template("-N2", "sh -c '[ $RANK = 1 ] || exec python rank.py'")
+        self.wait_for_events(1, "start")
+        time.sleep(5)
+        self.disconnect("node2", secs, meanwhile=lambda: self.touch("finish"))
+        self.assert_ends("COMPLETED", 0)
+        self.assertEqual(len(self.find_events("start")), 1)
+
+    @full_only
+    def test_finished_job_completes_although_a_node_has_missed_the_result(self):
+        self.finish_during_an_outage(70)
+
+    @full_only
+    def test_finished_job_completes_although_srun_has_missed_the_exit_of_a_task(self):
+        self.finish_during_an_outage(200)
 
     @full_only
     def test_job_survives_an_outage_of_60_s(self):
@@ -96,7 +121,7 @@ class AutoResumeTests(RequeueTestCase):
 
 class ElasticTests(RequeueTestCase):
     def shrink(self):
-        self.cluster.environ["FLODL_TW_AUTO_RESUME"] = "0"
+        self.cluster.environ["FLODL_TW_MIN_NODES"] = "1"
         self.submit_template("-N2")
         self.wait_for_events(2, "start")
         self.lose("node2")
@@ -122,7 +147,7 @@ class ElasticTests(RequeueTestCase):
 
     @full_only
     def test_job_that_finishes_without_an_unhealthy_node_is_not_requeued(self):
-        self.cluster.environ["FLODL_TW_HEALTH_CHECK"] = "[ $(hostname) != node2 ]"
+        self.cluster.environ |= {"FLODL_TW_MIN_NODES": "1", "FLODL_TW_HEALTH_CHECK": "[ $(hostname) != node2 ]"}
         self.submit_template("-N2")
         self.wait_for_events(1, "start")
         self.lose("node2")

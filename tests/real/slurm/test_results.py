@@ -1,4 +1,4 @@
-"""How ``train.sbatch`` ends a job: it is COMPLETED if, and only if, its training has finished."""
+"""How ``batch`` ends a job: it is COMPLETED if, and only if, its training has finished."""
 
 import json
 import unittest
@@ -16,6 +16,7 @@ class FailedStepTests(SlurmTestCase):
     """``srun`` fails in these jobs, at least from Slurm 23.02 on."""
 
     def survive_a_dead_node(self, program="python rank.py"):
+        self.cluster.environ["FLODL_TW_MIN_NODES"] = "1"
         self.submit_template("-N2", program)
         self.wait_for_events(2, "start")
         self.lose("node2")
@@ -31,6 +32,19 @@ class FailedStepTests(SlurmTestCase):
     def test_later_launch_does_not_hide_a_finished_training(self):
         self.survive_a_dead_node(f"sh -c 'python rank.py && ! {EVALUATION.replace('true', 'false')}'")
         self.assert_completes(1)
+
+    @full_only
+    def test_slow_epilog_and_a_later_launch_do_not_fail_a_finished_training(self):
+        self.cluster.environ["SLURM_EPILOG"] = self.write_script("epilog", "sleep 60")
+        self.submit_template("-N1", f"sh -c 'python rank.py && ! {EVALUATION.replace('true', 'false')}'")
+        self.assert_completes(1)
+
+    @full_only
+    def test_job_waits_for_a_background_save_on_another_node(self):
+        self.write_script("save.sh", "for part in $(seq 50); do head -c 1M /dev/zero >>model; sleep 1; done")
+        self.submit_template("-N2", "sh -c '[ $RANK = 0 ] || ./save.sh &'")
+        self.assert_ends("COMPLETED", 0)
+        self.assertEqual((self.home / "model").stat().st_size, 50 << 20)
 
     @full_only
     def test_later_launch_does_not_hide_a_failure(self):
@@ -84,11 +98,24 @@ class MemoryLimitTests(SlurmTestCase):
         self.assert_completes(1)
         self.assertIn("oom_kill event", self.read("out"))
 
-    def test_job_fails_if_its_program_overlooks_an_oom_kill(self):
-        (self.home / "greedy.sh").write_text(f"{GREEDY} | cat\n")
-        self.submit_template("-N1 --mem-per-gpu=500M", "sh greedy.sh")
+    def assert_oom_kill_fails(self, nodes, script):
+        self.write_script("greedy.sh", script)
+        self.submit_template(f"-N{nodes} --mem-per-gpu=500M", "./greedy.sh")
         self.assert_ends("FAILED")
-        self.assertIn("oom_kill event", self.read("out"))
+        self.assertIn(f"killed a process on host 'node{nodes}' for lack of memory", self.read("out"))
+
+    def test_job_fails_if_its_program_overlooks_an_oom_kill(self):
+        self.assert_oom_kill_fails(1, f"{GREEDY} | cat")
+
+    def test_earlier_restart_does_not_excuse_an_oom_kill(self):
+        self.assert_oom_kill_fails(1, f"[ $TORCHELASTIC_RESTART_COUNT != 0 ] || exit 42\n{GREEDY} | cat")
+
+    def test_earlier_oom_kill_does_not_excuse_one_on_another_node(self):
+        first_round = f"[ $TORCHELASTIC_RESTART_COUNT != 0 ] || exec {GREEDY}"
+        self.assert_oom_kill_fails(2, f"[ $(hostname) = node2 ] || exit 0\n{first_round}\n{GREEDY} | cat")
+
+    def test_job_fails_if_a_background_save_on_another_node_runs_out_of_memory(self):
+        self.assert_oom_kill_fails(2, f"[ $(hostname) = node2 ] || exit 0\n(sleep 5; {GREEDY}) &")
 
 
 class PreemptionTestCase(SlurmTestCase):
@@ -108,7 +135,7 @@ class PreemptionTestCase(SlurmTestCase):
         self.assert_no_files_left()
 
     def assert_no_files_left(self):
-        self.assertEqual([*self.home.glob(".token*"), *self.home.glob(".preempted*")], [])
+        self.assertEqual(list(self.home.glob(".preempted*")), [])
 
 
 class PreemptedJobTests(PreemptionTestCase):

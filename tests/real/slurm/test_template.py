@@ -1,7 +1,5 @@
 """``deploy/slurm/train.sbatch``: when it requeues the job, and when it must not."""
 
-import re
-
 from tests.real.slurm.cases import SlurmTestCase
 from tests.support.full import full_only
 
@@ -34,17 +32,6 @@ class TemplateTests(SlurmTestCase):
         self.resume_after_requeue()
         self.assert_completes(3)
 
-    def test_each_task_of_an_array_asks_only_for_its_own_steps(self):
-        scontrol = self.shell("command -v scontrol")
-        # The cluster's directory is first on PATH.
-        recorder = self.cluster.directory / "scontrol"
-        recorder.write_text(f'#!/bin/sh\n{scontrol} "$@" | tee -a "$HOME/$2.$SLURM_ARRAY_TASK_ID"\n')
-        recorder.chmod(0o755)
-        self.submit_template("-N1 --array 0-1")
-        self.wait_until(lambda: all("Name=flodl-tw" in self.read(f"step.{task}") for task in (0, 1)))
-        for task in (0, 1):
-            self.assertEqual(set(re.findall(r"StepId=(\w+)", self.read(f"step.{task}"))), {f"{self.job}_{task}"})
-
     def test_ranks_see_the_name_of_the_job(self):
         self.submit_template("-N1 --job-name=sweep-3")
         (event,) = self.wait_for_events(1, "start")
@@ -55,7 +42,6 @@ class TemplateTests(SlurmTestCase):
         self.touch("crash.1")
         self.wait_for_events(2, "start", round=1)
         self.assert_completes(2)
-        self.assertEqual(list(self.home.glob(".token*")), [])
 
     def test_scancel_saves_and_cancels(self):
         self.start(2, save_secs=2)
@@ -64,7 +50,6 @@ class TemplateTests(SlurmTestCase):
         self.assertEqual(len(self.find_events("saved")), 2)
         self.assertEqual(self.read("out").count("has saved"), 2)
         self.assertIn("job interrupted", self.read("out"))
-        self.assertEqual(list(self.home.glob(".token*")), [])
 
     @full_only
     def test_sigterm_to_the_script_alone_saves_and_ends_the_job(self):
@@ -76,6 +61,7 @@ class TemplateTests(SlurmTestCase):
 
     @full_only
     def test_job_is_requeued_if_the_first_node_dies_after_another(self):
+        self.cluster.environ["FLODL_TW_MIN_NODES"] = "2"
         self.start(3)
         self.cluster.crash("node2")
         self.cluster.mark_down("node2")

@@ -6,6 +6,13 @@ import sys
 
 from event_log import record
 
-signal.signal(signal.SIGUSR1, lambda number, frame: sys.exit("SLURM_RESTART_COUNT" not in os.environ))
+
+def save(number, frame):
+    signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGUSR1, signal.SIGTERM))
+    record("saved")
+    sys.exit("SLURM_RESTART_COUNT" not in os.environ)
+
+
+signal.signal(signal.SIGUSR1, save)
 record("start")
 signal.pause()
