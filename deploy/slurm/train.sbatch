@@ -10,7 +10,8 @@
 #SBATCH --cpus-per-task=32
 #SBATCH --mem-per-gpu=32G
 #SBATCH --time=24:00:00
-# Start to save three minutes before the time limit. If a step and a save take over 150 s, raise this.
+# Start to save three minutes before the time limit. If a step and a save take over 150 s, raise this,
+# but keep it well below --time.
 #SBATCH --signal=B:USR1@180
 #SBATCH --requeue
 # If a node fails, let flodl-tw decide whether the job continues or is requeued.

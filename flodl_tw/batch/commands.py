@@ -15,13 +15,16 @@ from flodl_tw.config.command_options import COMMANDS
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.config.shared_options import MAX_RESTARTS
 from flodl_tw.config.value_types import Flag
+from flodl_tw.core.errors import SettingError
 from flodl_tw.core.formatting import format_count
+from flodl_tw.core.sanitize import format_value
 from flodl_tw.launch.accelerate.command import is_accelerate_launch
 
 DEFAULT_RESTARTS: Final = 3
 LAST_CALL: Final = "last_call_timeout=60"
 # After sbatch --export=NONE, srun would drop the token and PATH. Sites can set the others to end a whole step early.
 _SRUN: Final = ("srun", "--export=ALL", "--no-kill", "--kill-on-bad-exit=0", "--wait=0")
+_OWN_SRUN: Final = "batch runs srun itself"
 
 
 def build_watchdog_command(allocation: Allocation) -> list[str]:
@@ -34,7 +37,8 @@ def build_launch_command(
     args: Mapping[str, object], options: OptionReader, allocation: Allocation, program: Sequence[str]
 ) -> list[str]:
     """Return the command that starts the launchers, or raise SettingError. They read the variables themselves."""
-    _refuse_chosen_variables(options)
+    _check_options(options)
+    _check_program(program)
 
     # With --overlap, this step could get only some of the GPUs.
     command = list(_SRUN)
@@ -52,7 +56,7 @@ def build_launch_command(
     min_nodes = _read_min_nodes(options, allocation.nodes, uses_accelerate=uses_accelerate)
     return [
         *command,
-        *_forward_options(args, options),
+        *_forward_options(args),
         f"--nnodes={min_nodes}:{allocation.nodes}",
         f"--rdzv-endpoint={allocation.first_node}:{allocation.port}",
         f"--rdzv-id={allocation.job}",
@@ -63,17 +67,36 @@ def build_launch_command(
     ]
 
 
-def _refuse_chosen_variables(options: OptionReader) -> None:
+def _check_options(options: OptionReader) -> None:
+    # Report an invalid value once, instead of on every node.
+    for option in COMMANDS["batch"].options:
+        options.get(option, None)
+
     for option in COMMANDS["launch"].options:
         if option.name in CHOSEN and option in options:
             raise options.error(option, CHOSEN[option.name], "unset the variable")
 
 
+def _check_program(program: Sequence[str]) -> None:
+    if not program:
+        hint = "put it after --, or after the template, as in sbatch train.sbatch python train.py"
+        raise SettingError("PROGRAM", "", "it is missing", hint)
+    if program[0].startswith("-"):
+        hint = "put the options of batch before the -- in the batch script, or export their FLODL_TW_ variables"
+        raise SettingError("PROGRAM", format_value(program[0].partition("=")[0]), "it is an option", hint)
+    # Without --overlap, a second step would wait for this one until the time limit.
+    if program[0] == "srun" and "--overlap" not in program:
+        raise SettingError("PROGRAM", "'srun'", _OWN_SRUN, "remove it, and pass its options in --srun")
+
+
 def _split_srun_words(options: OptionReader) -> list[str]:
     try:
-        return shlex.split(options[SRUN] or "")
+        words = shlex.split(options[SRUN] or "")
     except ValueError as error:
         raise options.error(SRUN, str(error).lower(), "quote the words as in a shell") from None
+    if words[:1] == ["srun"]:
+        raise options.error(SRUN, _OWN_SRUN, "remove the first word")
+    return words
 
 
 def _find_own_program() -> str:
@@ -91,11 +114,9 @@ def _read_min_nodes(options: OptionReader, nodes: int, *, uses_accelerate: bool)
     return min_nodes
 
 
-def _forward_options(args: Mapping[str, object], options: OptionReader) -> Iterator[str]:
+def _forward_options(args: Mapping[str, object]) -> Iterator[str]:
     """Yield the options on the command line that ``batch`` leaves as they are."""
     for option in COMMANDS["batch"].options:
-        # Report an invalid value once, instead of on every node.
-        options.get(option, None)
         value = args.get(option.name)
         if value is not None and option not in (MIN_NODES, SRUN, MAX_RESTARTS, opt.RDZV_CONF):
             yield f"--{option.name}" if isinstance(option.type, Flag) else f"--{option.name}={value}"

@@ -23,8 +23,7 @@ def watch(job: SlurmJob, first_node: str, task: int, tasks: int, sleep: Callable
     sleep(TURN_SECS * task)
     while True:
         state = job.read(attempts=1)
-        has_lost_node = state is not None and state.is_running and state.nodes < tasks
-        if state is not None and has_lost_node and job.lacks_node(state, first_node):
+        if state is not None and state.is_running and state.nodes < tasks and job.lacks_node(state, first_node):
             with suppress(SlurmError):
                 job.requeue()
                 return

@@ -6,6 +6,7 @@ import secrets
 import signal
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 
 from twisted.internet.protocol import DatagramProtocol
@@ -18,7 +19,6 @@ from flodl_tw.batch.slurm_job import SlurmJob
 from flodl_tw.batch.step import Step
 from flodl_tw.batch.supervisor import SIGNALS, Supervisor
 from flodl_tw.cli.terminal import log, prepare_reactor, run_reactor
-from flodl_tw.core.errors import SettingError
 from flodl_tw.core.tokens import SALT_BYTES, TOKEN_VARIABLE
 from flodl_tw.launch.agent_settings import omit_cluster_variables, read_own_options
 from flodl_tw.util.reactor import IReactor
@@ -38,9 +38,6 @@ class _ResultReceiver(DatagramProtocol):
 def batch(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
     options = read_own_options(args, omit_cluster_variables(environ))
     allocation = read_allocation(options)
-    if not program:
-        hint = "put it after --, or after the template, as in sbatch train.sbatch python train.py"
-        raise SettingError("PROGRAM", "", "it is missing", hint)
     command = build_launch_command(args, options, allocation, program)
 
     # A token that the user has exported is for other jobs.
@@ -65,6 +62,8 @@ def _supervise(
 
     reactor = prepare_reactor()
     run_blocking = partial(defer_to_daemon_thread, reactor, "slurm")
+    # By the time limit, an upgrade may have replaced the files.
+    reactor.callLater(0, import_module, "flodl_tw.cli.client")
     abort = partial(_abort, reactor, allocation, token)
     supervisor = Supervisor(reactor, job, extra_run, allocation.nodes, run_blocking, abort, step.kill, log)
     receiver = _ResultReceiver(token, supervisor.handle_result)

@@ -47,5 +47,5 @@ def build_batch_command(launch: Command) -> Command:
         common=(MIN_NODES, SRUN, *(options[name] for name in _COMMON)),
         has_program=True,
         rare=tuple(option for option in launch.rare if option.name not in CHOSEN),
-        note="Run it in a script of sbatch. Here, --max-restarts defaults to 3, and each GPU gets a rank.",
+        note="Run it in a script of sbatch. Where an option names SCRIPT, that is PROGRAM.",
     )

@@ -7,7 +7,11 @@ from flodl_tw.config.value_types import Flag, Integer, OneOf, Text, Utf8
 NODES = Group("Rendezvous")
 NNODES = NODES.add("nnodes", Text("MIN[:MAX]"), "1", "Number of nodes.")
 NPROC_PER_NODE = NODES.add(
-    "nproc-per-node", Text("N"), "1", "Ranks on this node: a number, gpu, cpu, auto, or a device type such as xpu."
+    "nproc-per-node",
+    Text("N"),
+    "1",
+    "Ranks on this node: a number, gpu, cpu, auto, or a device type such as xpu.",
+    default_help="1; gpu in Slurm",
 )
 RDZV_ENDPOINT = NODES.add(
     "rdzv-endpoint", Text("HOST[:PORT]"), None, "Node that runs the controller (default port: 29400)."

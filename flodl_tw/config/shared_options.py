@@ -30,7 +30,7 @@ MAX_RESTARTS = RESTARTS.add(
     Integer(0),
     None,
     "Restart all ranks after a failure, up to N times in the whole run. The program must save and resume.",
-    default_help="0",
+    default_help="0; 3 for batch",
 )
 RESTART_BACKOFF = RESTARTS.add(
     "restart-backoff",
