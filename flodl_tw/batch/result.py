@@ -10,12 +10,15 @@ import hmac
 import json
 import socket
 from contextlib import suppress
-from dataclasses import asdict, dataclass
-from typing import Final
+from dataclasses import asdict, dataclass, replace
+from typing import TYPE_CHECKING, Final
 
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.json_fields import Fields, ShapeError, decode_object
 from flodl_tw.core.status.report import Report
+
+if TYPE_CHECKING:
+    from flodl_tw.core.run.round import Round
 
 SEND_SECS: Final = 5.0
 MAX_RESULT_BYTES: Final = 8192
@@ -29,8 +32,8 @@ class Training:
 
     result: str
     """The report's ``display_result``."""
-    ended_at: float = 0.0
-    """The Unix time of that result."""
+    age: float = 0.0
+    """The seconds since that result. A Unix time would be wrong after a step of the system's clock."""
     status: int = 0
     """The exit status of the controller's launcher."""
     step: str = ""
@@ -39,14 +42,24 @@ class Training:
     """Whether a host's departure ended the last round."""
     oom_host: str | None = None
     """A host that counted an OOM kill in the last round."""
+    unsettled_host: str | None = None
+    """A host of the last round whose background save may have been cut off."""
 
-    @classmethod
-    def from_report(cls, report: Report, status: int, step: str, oom_host: str | None) -> Training:
-        last_round = report.rounds[-1] if report.rounds else None
-        # After an abort, the report's own time includes the save.
-        secs = report.secs if report.stop is None else report.stop.at
-        has_lost_host = last_round is not None and last_round.kind in _DEPARTURES
-        return cls(report.display_result, report.began_at + secs, status, step, has_lost_host, oom_host)
+
+def describe_training(report: Report, secs: float, round_: Round | None, status: int, step: str) -> Training:
+    """Return the record of a run that began ``secs`` ago. ``round_`` is its last."""
+    # After an abort, the report's own time includes the save.
+    ended_secs = report.secs if report.stop is None else report.stop.at
+    training = Training(report.display_result, max(0, secs - ended_secs), status, step)
+    if round_ is None:
+        return training
+
+    return replace(
+        training,
+        has_lost_host=any(last.kind in _DEPARTURES for last in report.rounds[-1:]),
+        oom_host=next((member.host for member, has_oom_kill in round_.settled.items() if has_oom_kill), None),
+        unsettled_host=next((member.host for member in round_.members if member not in round_.settled), None),
+    )
 
 
 def get_address(token: bytes) -> str:
@@ -68,11 +81,12 @@ def decode_result(token: bytes, datagram: bytes) -> Training | None:
         fields = Fields(decode_object(body, "the result"))
         return Training(
             result=fields.get_str("result"),
-            ended_at=fields.get_number("ended_at"),
+            age=fields.get_number("age"),
             status=fields.get_int("status"),
             step=fields.get_str("step"),
             has_lost_host=fields.get_bool("has_lost_host"),
             oom_host=fields.get_optional("oom_host", fields.get_str),
+            unsettled_host=fields.get_optional("unsettled_host", fields.get_str),
         )
     except ShapeError:
         return None

@@ -6,12 +6,11 @@ The tests are in ``tests/unit/batch/test_supervisor.py``.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from signal import SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1
-from typing import Any, Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from twisted.internet import defer
 from twisted.internet.defer import Deferred
@@ -47,50 +46,60 @@ REMOVAL_POLL_SECS: Final = 60
 Result = TypeVar("Result")
 
 
+class RunBlocking(Protocol):
+    def __call__(self, work: Callable[[], Result], /) -> Deferred[Result]: ...
+
+
 @dataclass(eq=False)
 class Supervisor:
     clock: IReactorTime
     job: SlurmJob
     extra_run: ExtraRun
     nodes: int
-    run_blocking: Callable[[Callable[[], Any]], Deferred[Any]]
+    run_blocking: RunBlocking
     abort: Callable[[str], Awaitable[bool]]
     """Asks the controller to stop the run for a reason, and returns whether it has answered."""
     kill_srun: Callable[[], None]
     log: Callable[[str], None]
-    wall_clock: Callable[[], float] = time.time
 
     def __post_init__(self) -> None:
         self.stop_signal: int | None = None
         """The signal of which this process must die, once the ranks have saved."""
         self._training: Training | None = None
+        self._reported_at = 0.0
+        self._reported_state: Deferred[JobState | None] = defer.succeed(None)
+        """The job's state when the result arrived."""
         self._signaled_at: float | None = None
         self._first_state: OneShot[JobState | None] = OneShot()
-        self._stopped: OneShot[None] = OneShot()
-        self._stopping: Deferred[None] = defer.succeed(None)
+        self._stop_signaled: OneShot[None] = OneShot()
+        self._stop_handler: Deferred[None] = defer.succeed(None)
         self._requeueing: Deferred[None] | None = None
         self._has_srun_exited = False
         self._has_killed_srun = False
 
     async def run(self, srun: Deferred[int]) -> int:
         """Return the job's exit status. ``srun`` fires with that of the launchers' step."""
-        self._call(self.job.read).addCallback(self._first_state.fire)
+        self.run_blocking(self.job.read).addCallback(self._first_state.fire)
         # Under cgroups, Slurm kills srun once this process has exited, which would cut off the output of a save.
         srun_status = await srun
         self._has_srun_exited = True
 
-        status = TRANSIENT if self.stop_signal else await self._end(None if self._has_killed_srun else srun_status)
-        await self._stopping
+        if not self.stop_signal:
+            status = await self._end(None if self._has_killed_srun else srun_status)
+        await self._stop_handler
         return SIGNAL_BASE + self.stop_signal if self.stop_signal else status
 
-    def _call(self, work: Callable[[], Result]) -> Deferred[Result]:
-        return self.run_blocking(work)
+    @property
+    def _signal_age(self) -> float | None:
+        return None if self._signaled_at is None else self._reported_at - self._signaled_at
 
     # While the step runs
 
     def handle_result(self, training: Training) -> None:
         if self._training is None:
             self._training = training
+            self._reported_at = self.clock.seconds()
+            self._reported_state = self.run_blocking(lambda: self.job.read(attempts=1))
             Deferred.fromCoroutine(self._watch_srun(training.step))
 
     async def _watch_srun(self, step: str) -> None:
@@ -98,7 +107,7 @@ class Supervisor:
         while not self._has_srun_exited:
             await deferLater(self.clock, STEP_POLL_SECS)
             # Other nodes may still be saving, so no time limit would do.
-            if not self._has_srun_exited and await self._call(lambda: self.job.has_step_ended(step)):
+            if not self._has_srun_exited and await self.run_blocking(lambda: self.job.has_step_ended(step)):
                 break
 
         await deferLater(self.clock, FLUSH_SECS)
@@ -111,36 +120,36 @@ class Supervisor:
             Deferred.fromCoroutine(self._handle_time_limit())
         elif self.stop_signal is None:
             self.stop_signal = number
-            self._stopping = Deferred.fromCoroutine(self._handle_stop(number))
-            self._stopped.fire(None)
+            self._stop_handler = Deferred.fromCoroutine(self._handle_stop(number))
+            self._stop_signaled.fire(None)
 
     async def _handle_stop(self, number: int) -> None:
-        state = await self._call(lambda: self.job.read(attempts=1))
+        state = await self.run_blocking(lambda: self.job.read(attempts=1))
         # Otherwise Slurm is ending the job, and has signaled the launchers too.
         if state is None or state.is_running:
             Deferred.fromCoroutine(self._stop_training(f"the batch script received {signal_name(number)}"))
         # Slurm also sends SIGTERM when a preemption's GraceTime expires.
-        if state is not None and state.is_preempted and await self._call(self.job.has_grace_time):
+        if state is not None and state.is_preempted and await self.run_blocking(self.job.has_grace_time):
             await self._expect_extra_run()
 
     async def _handle_time_limit(self) -> None:
-        signaled_at = self.wall_clock()
+        signaled_at = self.clock.seconds()
         if await self._is_brief():
-            self.log(f"job {self.job.name} has a time limit of at most four minutes, so it will not be requeued there")
+            self.log(f"ignoring SIGUSR1: with a time limit of at most four minutes, job {self.job.name} keeps training")
             return
         if self._signaled_at is not None:
             return
 
         self._signaled_at = signaled_at
         Deferred.fromCoroutine(self._stop_training("job time limit reached"))
-        state = await self._call(lambda: self.job.read(attempts=1))
-        left_secs = signaled_at + LEAD_SECS - self.wall_clock() if state is None else state.left_secs
+        state = await self.run_blocking(lambda: self.job.read(attempts=1))
+        left_secs = signaled_at + LEAD_SECS - self.clock.seconds() if state is None else state.left_secs
         if left_secs == math.inf:
             return
 
         # Slurm does not requeue a job that reaches its limit. After this requeue, the ranks still have KillWait.
         await deferLater(self.clock, max(0, left_secs - REQUEUE_SECS))
-        if not self.stop_signal and is_cut_short(self._training, signaled_at):
+        if not self.stop_signal and is_cut_short(self._training, self._signal_age):
             await self._requeue(OUT_OF_TIME)
 
     async def _is_brief(self) -> bool:
@@ -148,7 +157,7 @@ class Supervisor:
         state = await self._first_state.wait()
         if state is not None and state.limit_secs <= MAX_BRIEF_SECS:
             # An administrator may have raised the limit since.
-            state = await self._call(self.job.read) or state
+            state = await self.run_blocking(self.job.read) or state
         return state is not None and state.limit_secs <= MAX_BRIEF_SECS
 
     async def _stop_training(self, reason: str) -> None:
@@ -163,15 +172,14 @@ class Supervisor:
         # A signal that has arrived takes effect only after this answer.
         await self._first_state.wait()
         state, verdict = await self._decide(srun_status)
-        if verdict.action is Action.COMPLETE:
-            status = 0
-        else:
-            status = srun_status or (self._training and self._training.status) or TRANSIENT
-
+        status = 0 if verdict.action is Action.COMPLETE else srun_status or self._get_failure_status()
         if self.stop_signal:
             return status
+
+        if state is not None and state.is_preempted:
+            await self._expect_extra_run()
         if verdict.action is Action.REQUEUE:
-            await self._requeue(verdict, is_preempted=state is not None and state.is_preempted)
+            await self._requeue(verdict)
             return status
 
         if verdict.reason:
@@ -180,13 +188,19 @@ class Supervisor:
             await self._prevent_extra_run(status)
         return status
 
+    def _get_failure_status(self) -> int:
+        return TRANSIENT if self._training is None else self._training.status or TRANSIENT
+
     async def _decide(self, srun_status: int | None) -> tuple[JobState | None, Verdict]:
         """Return the job's last state and its verdict, after any wait for Slurm to remove a node."""
+        reported_state = await self._reported_state
+        precedes_preemption = reported_state is not None and not reported_state.is_preempted
         deadline = self.clock.seconds() + REMOVAL_SECS
         has_waited = False
         while True:
-            state = await self._call(self.job.read)
-            verdict = decide(Ending(self._training, srun_status, self._signaled_at), state, self.nodes)
+            state = await self.run_blocking(self.job.read)
+            ending = Ending(self._training, srun_status, self._signal_age, precedes_preemption)
+            verdict = decide(ending, state, self.nodes)
             if verdict.action is not Action.AWAIT_REMOVAL or self.stop_signal or self.clock.seconds() >= deadline:
                 return state, verdict
 
@@ -194,11 +208,9 @@ class Supervisor:
                 has_waited = True
                 self.log(f"waiting up to {REMOVAL_SECS} s for Slurm to remove the lost node")
             with suppress(defer.TimeoutError):
-                await self._stopped.wait().addTimeout(REMOVAL_POLL_SECS, self.clock)
+                await self._stop_signaled.wait().addTimeout(REMOVAL_POLL_SECS, self.clock)
 
-    async def _requeue(self, verdict: Verdict, *, is_preempted: bool = False) -> None:
-        if is_preempted:
-            await self._expect_extra_run()
+    async def _requeue(self, verdict: Verdict) -> None:
         # The step can end while the requeue before the time limit is under way.
         if self._requeueing is None:
             self._requeueing = Deferred.fromCoroutine(self._request_requeue(verdict))
@@ -207,18 +219,18 @@ class Supervisor:
     async def _request_requeue(self, verdict: Verdict) -> None:
         self.log(f"requeueing job {self.job.name}, because {verdict.reason}")
         try:
-            await self._call(self.job.requeue)
+            await self.run_blocking(self.job.requeue)
         except SlurmError as error:
             self.log(make_printable(f"cannot requeue job {self.job.name} ({error}); submit it again to resume"))
 
     async def _expect_extra_run(self) -> None:
-        if await self._call(self.job.has_extra_run):
+        if await self.run_blocking(self.job.has_extra_run):
             self.extra_run.expect()
 
     async def _prevent_extra_run(self, status: int) -> None:
         if self._training is not None and self._training.result == ABORTED:
             # A job that is cancelled has no extra run.
             self.extra_run.forget()
-            await self._call(self.job.cancel)
+            await self.run_blocking(self.job.cancel)
         else:
             self.extra_run.record_end(status)

@@ -36,8 +36,10 @@ class Ending:
     """None if the controller's launcher has sent no result."""
     srun_status: int | None
     """None if ``srun`` had to be killed."""
-    signaled_at: float | None = None
-    """The Unix time of the signal that announced the time limit."""
+    signal_age: float | None = None
+    """The seconds from the signal of the time limit until the result's arrival, or None without that signal."""
+    precedes_preemption: bool = False
+    """Whether Slurm had not preempted the job when the result arrived."""
 
 
 OUT_OF_TIME = Verdict(Action.REQUEUE, "it has reached its time limit")
@@ -52,40 +54,46 @@ UNCONFIRMED = Verdict(
     Action.FAIL, "srun has failed, and squeue does not say whether the ranks finished or were preempted"
 )
 
+_FINAL_RESULTS = (DONE, ABORTED)
+"""A stop that follows one of these changes nothing. A failure may be that stop's own effect."""
+
 
 def decide(ending: Ending, state: JobState | None, nodes: int) -> Verdict:
     """Return the verdict for a job that started on ``nodes`` nodes. ``state`` is None if Slurm does not answer."""
+    training = ending.training
+    is_final = training is not None and training.result in _FINAL_RESULTS
     # A program that was told to stop may exit with 0 after it has only saved.
-    if state is not None and state.is_preempted:
+    if state is not None and state.is_preempted and not (is_final and ending.precedes_preemption):
         return PREEMPTED
-    if is_cut_short(ending.training, ending.signaled_at):
+    if is_cut_short(training, ending.signal_age):
         return OUT_OF_TIME
 
-    if ending.training is None and ending.srun_status == 0:
+    if training is None and ending.srun_status == 0:
         return NO_RESULT
-    if ending.training is not None and ending.training.result == DONE:
-        return _judge_success(ending.training, ending.srun_status, state)
-    return _judge_failure(ending.training, state, nodes)
+    if training is not None and training.result == DONE:
+        return Verdict(Action.COMPLETE) if ending.srun_status == 0 else _judge_failed_srun(training, state, nodes)
+    return _judge_failure(training, state, nodes)
 
 
-def is_cut_short(training: Training | None, signaled_at: float | None) -> bool:
+def is_cut_short(training: Training | None, signal_age: float | None) -> bool:
     """Return whether the signal of the time limit may have ended the training."""
-    if signaled_at is None:
+    if signal_age is None:
         return False
-    if training is not None and training.result in (DONE, ABORTED):
-        return signaled_at <= training.ended_at
-    # The stop itself can cause a failure, so the time of one proves nothing.
-    return True
+    return training is None or training.result not in _FINAL_RESULTS or signal_age >= training.age
 
 
-def _judge_success(training: Training, srun_status: int | None, state: JobState | None) -> Verdict:
-    if srun_status == 0:
-        return Verdict(Action.COMPLETE)
-    # srun also fails for a dead node, or for an OOM kill after which the ranks have restarted.
+def _judge_failed_srun(training: Training, state: JobState | None, nodes: int) -> Verdict:
+    """Judge a run that is done. ``srun`` also fails for a dead node or an OOM kill that the training has survived."""
     if training.oom_host is not None:
         problem = f"the kernel killed a process on host {training.oom_host!r} for lack of memory"
         return Verdict(Action.FAIL, f"{problem}, although the ranks exited with 0; request more memory, or use less")
-    return UNCONFIRMED if state is None else Verdict(Action.COMPLETE)
+    if training.unsettled_host is None:
+        return UNCONFIRMED if state is None else Verdict(Action.COMPLETE)
+
+    if state is not None and state.is_running and state.nodes < nodes:
+        return LOST_NODE
+    problem = f"a process that the ranks left on host {training.unsettled_host!r} may have been cut off"
+    return Verdict(Action.FAIL, f"{problem}; check that the last save is complete")
 
 
 def _judge_failure(training: Training | None, state: JobState | None, nodes: int) -> Verdict:

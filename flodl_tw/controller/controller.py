@@ -35,7 +35,7 @@ from flodl_tw.core.status.report_builder import ReportBuilder
 from flodl_tw.core.status.state_json import StateJson
 from flodl_tw.core.status.timeline import Timeline
 from flodl_tw.core.tokens import SALT_BYTES
-from flodl_tw.core.wire.hidden_losses import OomKillCounted
+from flodl_tw.core.wire.hidden_losses import RanksSettled
 from flodl_tw.core.wire.kills import RanksKilled
 from flodl_tw.core.wire.lost_stdout import StdoutLost
 from flodl_tw.core.wire.notices import Notice
@@ -166,10 +166,10 @@ class Controller:
     def record_lost_save(self, member: Member) -> None:
         self.reporter.record_lost_save(member.host)
 
-    def record_oom_kill(self, member: Member, counted: OomKillCounted) -> None:
+    def record_settled_ranks(self, member: Member, settled: RanksSettled) -> None:
         round_ = self.run.latest_round
-        if round_ is not None and counted.round == round_.world.round:
-            round_.oom_host = round_.oom_host or member.host
+        if round_ is not None and settled.round == round_.world.round:
+            round_.settled[member] = settled.has_oom_kill
 
     def record_stop_failure(self, member: Member, failed: StopFailed) -> None:
         """Add a rank that died during a planned stop to the report. Ignore it unless it is the host's own."""

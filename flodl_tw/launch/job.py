@@ -8,7 +8,7 @@ from typing import Final, Protocol
 
 from flodl_tw.agent.evidence.memory import Memory
 from flodl_tw.agent.outcome import ALL_CLEAN, Outcome, aborted
-from flodl_tw.batch.result import Training, send_result
+from flodl_tw.batch.result import describe_training, send_result
 from flodl_tw.config import command_options, controller_options, shared_options
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.controller.controller import Controller
@@ -148,10 +148,11 @@ class Job:
         """Hand the result to ``flodl-tw batch``, which may have started this Slurm step."""
         settings = self.reporter.settings
         if settings.slurm_step and settings.token is not None:
-            round_ = controller.run.latest_round
-            oom_host = None if round_ is None else round_.oom_host
+            secs = controller.clock.seconds() - controller.reporter.timeline.started_at
+            report = controller.build_report()
             send_result(
-                settings.token, Training.from_report(controller.build_report(), status, settings.slurm_step, oom_host)
+                settings.token,
+                describe_training(report, secs, controller.run.latest_round, status, settings.slurm_step),
             )
 
     def _record_losses(self) -> None:

@@ -110,6 +110,7 @@ TRANSIENT = {
         "grants": "restored from the sessions",
         "outages abandoned stops": OUTAGES,
         "is_examined is_examining_stall faults unread_sources": "the hosts are examined again",
+        "settled": "only launch's own controller reads this, and it does not fail over",
         "request_changes request_connection_test _cleanups": WIRING,
     },
     ExitTracker: {"_successful": "rebuilt in another order, and sorted when it is read"},

@@ -367,7 +367,7 @@ class Scenarios:
         run = self.current
         b.hardware.oom_kills = 1
         self.assert_statuses(0, 0)
-        self.assertEqual(run.latest_round.oom_host, "b")
+        self.assertEqual([member.host for member, has_kill in run.latest_round.settled.items() if has_kill], ["b"])
 
     def test_controller_can_be_stopped_twice(self):
         self.start()

@@ -35,6 +35,8 @@ class GracePeriod:
     def __post_init__(self) -> None:
         self.is_granted = False
         """Whether the controller has planned this round's stop, and so stays connected after an Abort."""
+        self.is_run_done = False
+        """Whether the run has succeeded, so that the controller can no longer shorten a stop."""
         self._began_at: float | None = None
         self._timer: PendingCall | None = None
 
@@ -93,7 +95,7 @@ class GracePeriod:
         ranks = self.list_ranks() if secs > 0 else []
         if not ranks:
             return
-        if self.link.is_extended and not (self.link.ended or self.link.contact.is_cut_off):
+        if self.link.is_extended and not (self.link.ended or self.link.contact.is_cut_off or self.is_run_done):
             self.link.send_extension(StillStopping(self.round, tuple(ranks[:MAX_KILLED_RANKS]), secs))
         else:
             self.log(describe_slow_stop(ranks, len(ranks), secs, "press Ctrl-C or send SIGINT, up to three times"))

@@ -1,5 +1,6 @@
 """``flodl-tw batch``: its options, its signals and the time limit."""
 
+import re
 import time
 
 from tests.real.slurm.cases import SlurmTestCase
@@ -32,7 +33,8 @@ class OptionTests(SlurmTestCase):
         self.assertNotIn("FLODL_JOIN_TOKEN", event["environ"])
         processes = self.shell(f"srun --jobid={self.job} --overlap sh -c 'cat /proc/[0-9]*/cmdline'")
         self.assertIn("--rdzv-endpoint", processes)
-        self.assertNotRegex(processes, "token|[0-9a-f]{32}")
+        # The name of the cluster's cgroup looks like a token too.
+        self.assertNotRegex(re.sub(r"/sys/fs/cgroup/[^\0]*", "", processes), "token|[0-9a-f]{32}")
         self.assert_completes(1)
 
 
@@ -89,7 +91,7 @@ class TimeLimitTests(SlurmTestCase):
     @full_only
     def test_brief_job_trains_and_is_not_requeued(self):
         self.submit_template("-N1 --time=3")
-        self.wait_until(lambda: "will not be requeued" in self.read("out"))
+        self.wait_until(lambda: "ignoring SIGUSR1" in self.read("out"))
         time.sleep(5)
         self.assert_completes(1)
         self.assertEqual(self.query_job()["Restarts"], "0")

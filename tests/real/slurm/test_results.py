@@ -41,10 +41,30 @@ class FailedStepTests(SlurmTestCase):
 
     @full_only
     def test_job_waits_for_a_background_save_on_another_node(self):
-        self.write_script("save.sh", "for part in $(seq 50); do head -c 1M /dev/zero >>model; sleep 1; done")
-        self.submit_template("-N2", "sh -c '[ $RANK = 0 ] || ./save.sh &'")
+        self.start_background_save()
         self.assert_ends("COMPLETED", 0)
         self.assertEqual((self.home / "model").stat().st_size, 50 << 20)
+
+    def test_job_fails_if_a_signal_cuts_off_a_background_save(self):
+        self.cluster.environ["FLODL_TW_STOP_GRACE"] = "1"
+        self.start_background_save()
+        self.shell(f"scancel --signal=TERM {self.job}")
+        self.assert_ends("FAILED", 143)
+        self.assertIn("may have been cut off", self.read("out"))
+
+    @full_only
+    def test_job_is_requeued_if_a_node_dies_during_its_background_save(self):
+        self.start_background_save()
+        self.lose("node2")
+        self.wait_for_requeue()
+
+    def start_background_save(self):
+        """Return once the run is done, and a process on node2 is writing."""
+        self.write_script("save.sh", "for part in $(seq 50); do head -c 1M /dev/zero >>model; sleep 1; done")
+        self.submit_template("-N2 --nodelist=node1,node2", "sh -c '[ $RANK = 0 ] || ./save.sh &'")
+        self.wait_until(
+            lambda: '"result": "done"' in self.shell(f"flodl-tw report --json --job {self.job}", check=False)
+        )
 
     @full_only
     def test_later_launch_does_not_hide_a_failure(self):

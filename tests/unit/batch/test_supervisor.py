@@ -42,7 +42,6 @@ class SupervisorTestCase(SynchronousTestCase):
             self.abort,
             lambda: self.srun.callback(137),
             self.lines.append,
-            self.clock.seconds,
         )
         self.status = defer.Deferred.fromCoroutine(self.supervisor.run(self.srun))
 
@@ -55,7 +54,7 @@ class SupervisorTestCase(SynchronousTestCase):
         self.clock.pump([1] * secs)
 
     def report(self, result, **fields):
-        self.supervisor.handle_result(Training(result, **{"ended_at": self.clock.seconds(), "step": "7.1", **fields}))
+        self.supervisor.handle_result(Training(result, step="7.1", **fields))
 
     def finish(self, result, srun_status, **fields):
         self.report(result, **fields)
@@ -162,7 +161,7 @@ class TimeLimitTests(SupervisorTestCase):
         self.start()
         self.wait(10)
         self.supervisor.handle_signal(SIGUSR1)
-        self.report("done", ended_at=9)
+        self.report("done", age=1)
         self.wait(170)
         self.srun.callback(0)
         self.assert_ends(0)
@@ -226,6 +225,14 @@ class ExtraRunTests(SupervisorTestCase):
             self.finish(result, srun_status)
             self.assertEqual(self.create_extra_run(2).take_status(), status)
             self.assertEqual(self.list_files(), [])
+
+    def test_job_that_is_preempted_after_its_result_does_not_train_again(self):
+        self.start()
+        self.report("done")
+        self.job.preempted_at = PREEMPTED_AT
+        self.srun.callback(0)
+        self.assert_ends(0)
+        self.assertEqual(self.create_extra_run(1).take_status(), 0)
 
     def test_later_job_with_the_same_id_trains(self):
         for requeues, program in ((0, ["true"]), (1, ["true"]), (3, ["true"]), (2, ["other"])):

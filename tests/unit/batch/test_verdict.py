@@ -8,18 +8,20 @@ from flodl_tw.batch.slurm_job import JobState
 from flodl_tw.batch.verdict import Action, Ending, decide
 
 NODES = 4
-BEFORE, ENDED_AT, AFTER = 1, 2, 3
+BEFORE, AGE, AFTER = 3, 2, 1
+"""The ages of a signal before the result, of the result, and of a signal after it."""
+HOSTS = (None, "node2")
 FLAGS = (False, True)
 RESULTS = ("done", "failed", "aborted", "interrupted", "stopping", "running")
 TRAININGS = (
     None,
     *(
-        Training(result, ENDED_AT, has_lost_host=has_lost_host, oom_host=oom_host)
-        for result, has_lost_host, oom_host in product(RESULTS, FLAGS, (None, "node2"))
+        Training(result, AGE, has_lost_host=has_lost_host, oom_host=oom_host, unsettled_host=unsettled_host)
+        for result, has_lost_host, oom_host, unsettled_host in product(RESULTS, FLAGS, HOSTS, HOSTS)
     ),
 )
 STATES = (None, *(JobState(*values) for values in product(FLAGS, (NODES - 1, NODES), FLAGS)))
-ENDINGS = [Ending(*values) for values in product(TRAININGS, (None, 0, 1, 42), (None, BEFORE, AFTER))]
+ENDINGS = [Ending(*values) for values in product(TRAININGS, (None, 0, 1, 42), (None, BEFORE, AFTER), FLAGS)]
 
 
 def get_result(ending):
@@ -27,8 +29,17 @@ def get_result(ending):
 
 
 def is_stopped(ending, state):
-    is_late = ending.signaled_at == AFTER and get_result(ending) in ("done", "aborted")
-    return bool(state and state.is_preempted) or (ending.signaled_at is not None and not is_late)
+    is_preempted = bool(state and state.is_preempted)
+    if get_result(ending) in ("done", "aborted"):
+        return ending.signal_age == BEFORE or (is_preempted and not ending.precedes_preemption)
+    return is_preempted or ending.signal_age is not None
+
+
+def has_lost_save(ending):
+    training = ending.training
+    return (
+        get_result(ending) == "done" and ending.srun_status != 0 and training.unsettled_host and not training.oom_host
+    )
 
 
 def is_unexplained(ending, state):
@@ -50,13 +61,17 @@ class VerdictTests(unittest.TestCase):
         def condition(ending, state):
             if get_result(ending) != "done" or is_stopped(ending, state):
                 return False
-            return ending.srun_status == 0 or (state and ending.training.oom_host is None)
+            return ending.srun_status == 0 or (
+                state and not (ending.training.oom_host or ending.training.unsettled_host)
+            )
 
         self.assert_exactly_when(Action.COMPLETE, condition)
 
     def test_requeued(self):
         def condition(ending, state):
-            return is_stopped(ending, state) or (is_unexplained(ending, state) and state.nodes < NODES)
+            has_lost_node = state and state.is_running and state.nodes < NODES
+            is_unfinished = is_unexplained(ending, state) or has_lost_save(ending)
+            return is_stopped(ending, state) or (has_lost_node and is_unfinished)
 
         self.assert_exactly_when(Action.REQUEUE, condition)
 

@@ -1,4 +1,4 @@
-"""A rank that exits on SIGUSR1 as if it had saved: with 1 in the job's first run, and afterward with 0."""
+"""A rank that exits on SIGUSR1 or SIGTERM as if it had saved: with 1 in the job's first run, and afterward with 0."""
 
 import os
 import signal
@@ -14,5 +14,6 @@ def save(number, frame):
 
 
 signal.signal(signal.SIGUSR1, save)
+signal.signal(signal.SIGTERM, save)
 record("start")
 signal.pause()

@@ -7,7 +7,7 @@ from flodl_tw.agent.outcome import ALL_CLEAN, stopped
 from flodl_tw.agent.round import worker_group
 from flodl_tw.agent.workers import exit_watcher
 from flodl_tw.core.wire.extensions import UNNEEDED, RoundEnded
-from flodl_tw.core.wire.hidden_losses import OomKillCounted, SaveLost
+from flodl_tw.core.wire.hidden_losses import RanksSettled, SaveLost
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.core.wire.notices import DRAFT, ROUND_END, Notice
 from tests.unit.agent.outage_link import OUTAGE_SECS, RoundTestCase
@@ -96,12 +96,24 @@ class SlurmStepTests(RoundTestCase):
 
     def test_lost_save_is_reported(self):
         self.children.on_unfinished_writes(True)
+        self.children._all_gone()
         self.assertIn(SaveLost(), self.sent)
+        self.assertNotIn(RanksSettled, map(type, self.sent))
+
+    def test_leftovers_that_a_signal_stops_have_not_settled(self):
+        self.children.is_grace_explicit = False
+        self.children.list_unfinished = lambda: [self.rank]
+        self.group.stop(stopped(SIGTERM), signalled=SIGTERM)
+        self.wait(40)
+        self.children._all_gone()
+        self.assertNotIn(RanksSettled, map(type, self.sent))
+        # After the run's end, flodl-tw abort could not shorten the stop.
+        self.assertIn("send SIGINT", "".join(self.lines))
 
     def test_oom_kill_of_a_leftover_is_reported(self):
         self.group.count_oom_kills = lambda: 1
         self.children._all_gone()
-        self.assertIn(OomKillCounted(0), self.sent)
+        self.assertIn(RanksSettled(0, True), self.sent)
 
     def test_outage_does_not_disturb_the_leftovers(self):
         self.cut(3 * OUTAGE_SECS)

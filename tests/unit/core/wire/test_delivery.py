@@ -20,7 +20,7 @@ class DeclarationTests(unittest.TestCase):
         for_report = (
             steps.StepReport.KIND,
             lost_stdout.StdoutLost.KIND,
-            FrameKind.OOM_KILL_COUNTED,
+            FrameKind.RANKS_SETTLED,
             FrameKind.SAVE_LOST,
         )
         self.assertEqual(
