@@ -38,6 +38,10 @@ from tests.support.ports import free_port
 LOCAL, REMOTE = "127.0.0.1", "192.0.2.1"
 
 
+def create_reporter():
+    return Mock(settings=Mock(slurm_step=""), finish=AsyncMock(), write_error_file=AsyncMock())
+
+
 class NodeTests(SynchronousTestCase):
     def setUp(self):
         home = tempfile.TemporaryDirectory()
@@ -245,7 +249,7 @@ class NodeTests(SynchronousTestCase):
         controller.start_controller(LOCAL, 0)
         self.clock.pump([0, 86400, 1])
         agents = Mock(run=AsyncMock(return_value=[ALL_CLEAN]))
-        status = Deferred.fromCoroutine(Job(agents, controller, Mock(finish=AsyncMock())).run())
+        status = Deferred.fromCoroutine(Job(agents, controller, create_reporter()).run())
         self.clock.pump([1] * 10)
         self.assertEqual(self.successResultOf(status), 1)
         self.assertIn("job failed", controller.server.controller.announcer.finish().lines[0])
@@ -285,7 +289,7 @@ class NodeTests(SynchronousTestCase):
 
     def read_error_file_cause(self, node, outcome):
         node.server.controller.run.links.clear()
-        reporter = Mock(finish=AsyncMock(), write_error_file=AsyncMock())
+        reporter = create_reporter()
         status = Deferred.fromCoroutine(Job(Mock(run=AsyncMock(return_value=[outcome])), node, reporter).run())
         self.clock.advance(1)
         self.successResultOf(status)
