@@ -159,7 +159,7 @@ class ElasticTests(RequeueTestCase):
 class GuideTests(RequeueTestCase):
     def test_program_that_always_fails_ends_with_a_mail(self):
         (self.home / "train.py").write_text("raise SystemExit(42)")
-        shutil.copytree(ROOT / "deploy", self.home / "deploy")
+        shutil.copy(ROOT / "deploy/slurm/train.sbatch", self.home)
         self.cluster.environ |= {"SBATCH_OUTPUT": "out", "SBATCH_GPUS_PER_NODE": "1"}
         recipe = read_recipe("docs/schedulers.md", "--mail-type").replace("=FAIL", "=FAIL --mail-user=you@example.org")
         self.job = int(self.shell(recipe).split()[-1])
