@@ -9,7 +9,7 @@ NEEDS := $(BIN)/python tools/requirements.py
 # Expand to "yes" if the argument is a supported Python.
 is_supported = $(shell $(1) -c 'import sys; sys.exit(sys.version_info < (3, 10))' 2>/dev/null && echo yes)
 CHECK_PYTHON = $(if $(call is_supported,$(PYTHON)),,$(error $(PYTHON) is missing or older than Python 3.10; \
-	name another, as in: $(strip make $(MAKECMDGOALS)) PYTHON=python3.12))
+	name another, as in: $(strip make $(MAKECMDGOALS)) PYTHON=python3.15))
 # venv never replaces the links to an earlier Python. Unlike --clear, removing them keeps what the user has installed.
 CREATE_VENV = rm -f $(BIN)/python $(BIN)/python3 $(BIN)/python3.* && $(PYTHON) -m venv $(VENV)
 # An environment that uv has created has no pip.
@@ -168,8 +168,9 @@ peers: $(VENV)/ready
 
 ## Install the PyTorch environments.
 # Once these environments exist, `make test-full` also runs the torch tests.
+# Needs gcc and, from Python 3.14 on, micromamba: an old torch has no wheel for those, so it gets Python 3.11.
 torch-env: $(VENV)/ready
-	$(BIN)/python tools/torch_env.py
+	$(BIN)/python -m tools.torch_env
 
 ## Install the training frameworks.
 framework-env: $(VENV)/ready
@@ -180,7 +181,7 @@ torch: torch-env
 	FRESH_PROCESSES=1 ALL_TORCHRUN_LINES=1 $(PYTEST) -n 2 -rs tests/real/torch
 
 ## Run a few tests on each supported minor version of PyTorch. VERSIONS="2.8.0 2.9.1" and SUITE=nccl select some.
-# Needs gcc, and Python 3.11 to 3.13, for which every release has a wheel. It takes up to an hour on two cores.
+# Needs Python 3.11 or later, and what torch-env needs. It takes up to an hour on two cores.
 torch-versions: $(VENV)/ready
 	$(BIN)/python -m tests.real.versions $(if $(SUITE),--suite $(SUITE)) $(VERSIONS)
 
@@ -200,7 +201,7 @@ flodl-build: $(VENV)/ready
 	$(BIN)/python -c 'from tools.check_fdl import built; built()'
 
 ## Train the flodl example in network namespaces.
-# Needs Rust 1.91. Other targets skip these tests; here a missing prerequisite is a failure.
+# Needs Rust 1.100. Other targets skip these tests; here a missing prerequisite is a failure.
 flodl: flodl-build
 	FLODL_TESTS=1 $(PYTEST) -n 2 tests/real/flodl
 

@@ -19,6 +19,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tools.conda import ensure_python, run
 from tools.requirements import ROOT, read_requirements
 from tools.torch_env import CACHE
 
@@ -35,37 +36,11 @@ SYSTEM_CALLS = (
     "tests/loopback/net/test_sockets.py",
 )
 """Process tests of the code that needs those constants."""
+AUDIT_HOOKS = "tests/loopback/agent/test_audit_hooks.py"
+"""The probe adds a hook of its own only before Python 3.12."""
 EMBEDDING_GUIDE = "tests/loopback/project/test_guides.py::GuideTests::test_embedding"
 """Some of trial's ways to load a test fail only on the newest Python."""
-TIMEOUT_SECS = 3600
 IS_FULL = os.environ.get("FULL") == "1"
-
-
-def ensure_python(prefix: Path, *specs: str) -> Path:
-    """Return the interpreter of a conda environment with the packages ``specs``, such as ``python=3.11.7``.
-
-    Replace the directory ``prefix`` unless an earlier call completed it with the same specs. Raise OSError if
-    micromamba is missing, and SubprocessError if it fails.
-    """
-    prefix = prefix.absolute()
-    marker = prefix / "complete"
-    recipe = "\n".join(specs)
-    prefix.parent.mkdir(parents=True, exist_ok=True)
-    with prefix.with_name(f"{prefix.name}.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not marker.exists() or marker.read_text() != recipe:
-            shutil.rmtree(prefix, ignore_errors=True)
-            options = ("--quiet", "--yes", "--override-channels", "--channel=conda-forge", f"--prefix={prefix}")
-            run("micromamba", "create", *options, *specs, directory=prefix.parent)
-            marker.write_text(recipe)
-    return prefix / "bin" / "python"
-
-
-def run(*command: str | Path, directory: Path, **variables: str) -> None:
-    """Run a command without the caller's Python settings. Raise SubprocessError if it fails."""
-    environ = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-    environ |= {"PYTHONNOUSERSITE": "1", **variables}
-    subprocess.run(command, cwd=directory, env=environ, check=True, timeout=TIMEOUT_SECS)
 
 
 class Environment:
@@ -96,7 +71,7 @@ class Environment:
         """Run pytest with ``arguments``, or else run this environment's default tests."""
         # The torch environments belong to one Python, so they need their own cache.
         environ = {"XDG_CACHE_HOME": str(self._prefix.parent)}
-        self._run(self._python, "tools/torch_env.py", *(() if arguments else ("--skip-oldest",)), **environ)
+        self._run(self._python, "-m", "tools.torch_env", *(() if arguments else ("--skip-oldest",)), **environ)
         pytest = (self._python, "-m", "pytest", "--dist=loadscope")
         if arguments:
             self._run(*pytest, *arguments, **environ)
@@ -107,7 +82,7 @@ class Environment:
         if not IS_FULL:
             ignored.append("--ignore=tests/simulation")
         if self._name == "lowest":
-            self._run(*pytest, *SYSTEM_CALLS, **environ)
+            self._run(*pytest, *SYSTEM_CALLS, AUDIT_HOOKS, **environ)
         else:
             self._run(*pytest, EMBEDDING_GUIDE, **environ)
             self._run_make_test()

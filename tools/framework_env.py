@@ -22,14 +22,17 @@ DIRECTORY = torch_env.CACHE / f"frameworks-{NEWEST}"
 REQUIREMENTS = """
 accelerate==1.16.0 lightning==2.6.6 torchvision==0.29.2 transformers==5.27.1
 
-annotated-doc==0.0.7 annotated-types==0.8.0 anyio==4.16.0 click==8.5.1 filelock==4.7.0 fsspec==2026.9.0 h11==0.16.0
-httpcore2==2.18.2 httpx2==2.18.2 huggingface-hub==2.8.0 idna==3.22 jinja2==3.1.6 kernels==0.19.3
-lightning-utilities==0.15.3 markdown-it-py==4.4.0 markupsafe==3.0.4 mdurl==0.1.2 networkx==3.6.1 packaging==26.4
-pillow==13.0.0 psutil==7.2.2 pydantic==2.14.4 pydantic-core==2.50.5 pygments==2.21.1 pyyaml==6.0.5 regex==2026.12.23
+annotated-doc==0.0.7 annotated-types==0.9.0 anyio==4.17.0 click==8.5.1 filelock==4.7.0 fsspec==2026.9.0 h11==0.16.0
+httpcore2==2.18.5 httpx2==2.18.5 huggingface-hub==2.9.0 idna==3.22 jinja2==3.1.6 kernels==0.19.3
+lightning-utilities==0.15.3 markdown-it-py==4.4.0 markupsafe==3.0.4 mdurl==0.1.2 networkx==3.7 packaging==26.4
+pillow==13.1.0 psutil==7.2.2 pydantic==2.14.4 pydantic-core==2.50.5 pygments==2.21.1 pyyaml==6.0.5 regex==2027.1.7
 rich==15.0.0 safetensors==0.8.0 shellingham==1.5.4 tokenizers==0.23.3 tomlkit==0.15.3 torchmetrics==1.9.0 tqdm==4.70.2
-truststore==0.10.5 typer==0.29.5 typing-inspection==0.4.5
+truststore==0.10.5 typer==0.37.1 typing-inspection==0.4.5
 """
 """The frameworks, then their dependencies. pip's resolver would add the CUDA wheels."""
+if sys.version_info >= (3, 14):
+    # These Pythons do not fork loader workers, so the manual tells users to install py-spy for their stacks.
+    REQUIREMENTS += "py-spy==0.4.4\n"
 SMOKE_TEST = """
 import accelerate, lightning, torch, torchvision
 import torch.distributed.checkpoint, torch.distributed.fsdp, torch.distributed.pipelining, torch.distributed.run
@@ -44,7 +47,7 @@ EXTENDED_REQUIREMENTS = """
 deepspeed==0.20.4 hydra-core==1.3.8 jsonargparse==4.55.0
 
 antlr4-python3-runtime==4.9.3 docstring-parser==0.18.0 einops==0.8.2 hjson==3.1.0 msgpack==1.2.4 ninja==1.13.2
-omegaconf==2.3.1 py-cpuinfo==9.0.0 setuptools==84.2.1 typeshed-client==2.15.0
+omegaconf==2.3.1 py-cpuinfo==9.0.0 setuptools==84.2.1 typeshed-client==2.16.0
 """
 """PyPI has only the source of DeepSpeed and ANTLR. Installing them compiles nothing."""
 EXTENDED_SMOKE_TEST = "import deepspeed.launcher.runner, hydra, torch._dynamo, torch.utils.cpp_extension"

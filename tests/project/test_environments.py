@@ -14,7 +14,7 @@ from pathlib import Path
 from types import ModuleType
 from unittest import mock
 
-from tools import demo, environments, torch_env
+from tools import conda, demo, environments, torch_env
 
 
 def load_torch_env(minor: int) -> ModuleType:
@@ -41,8 +41,19 @@ class TorchRequirementTests(unittest.TestCase):
     def test_python_3_15_gets_releases_that_have_wheels_for_it(self) -> None:
         pins = dict(each.split("==") for each in self.list_demo_requirements(15))
         self.assertGreaterEqual(tuple(map(int, pins["numpy"].split("."))), (2, 5, 2))
-        for version in load_torch_env(15).VERSIONS:
-            self.assertGreaterEqual(tuple(map(int, version.split("."))), (2, 15))
+        self.assertGreaterEqual(tuple(map(int, pins["torch"].split("."))), (2, 15))
+
+    def test_only_a_release_without_a_wheel_gets_an_older_python(self) -> None:
+        for minor, count in ((10, 0), (13, 0), (14, 3), (15, 9)):
+            module = load_torch_env(minor)
+            older = tuple(filter(module.needs_older_python, module.RELEASES))
+            self.assertEqual(older, module.RELEASES[:count])
+            self.assertFalse(module.needs_older_python(module.UNPINNED))
+
+    def test_older_python_gets_a_numpy_that_has_a_wheel_for_it(self) -> None:
+        module = load_torch_env(15)
+        self.assertEqual(module.list_requirements("2.6.0"), load_torch_env(11).list_requirements("2.6.0"))
+        self.assertIn("Python 3.11\n", module.recipe("2.6.0"))
 
     def test_demo_installs_unpinned_releases_on_an_untested_python(self) -> None:
         newest = int(environments.PYTHONS["newest"].removeprefix("3."))
@@ -60,10 +71,10 @@ class CondaEnvironmentTests(unittest.TestCase):
     def test_environment_is_created_again_only_after_a_failure_or_for_other_packages(self) -> None:
         prefix = self.directory / "cache" / "python"
         self.run_command.side_effect = subprocess.CalledProcessError(1, "micromamba")
-        self.assertRaises(subprocess.SubprocessError, environments.ensure_python, prefix, "python=3.11")
+        self.assertRaises(subprocess.SubprocessError, conda.ensure_python, prefix, "python=3.11")
         self.run_command.side_effect = lambda *args, **options: prefix.mkdir()
         for spec in ("python=3.11", "python=3.11", "python=3.12"):
-            self.assertEqual(environments.ensure_python(prefix, spec), prefix / "bin" / "python")
+            self.assertEqual(conda.ensure_python(prefix, spec), prefix / "bin" / "python")
         specs = [call.args[0][-1] for call in self.run_command.call_args_list]
         self.assertEqual(specs, ["python=3.11", "python=3.11", "python=3.12"])
 

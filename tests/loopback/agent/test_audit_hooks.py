@@ -37,6 +37,7 @@ class AuditHookTests(TestCase):
         result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         self.assertEqual((result.returncode, result.stderr), (0, ""))
 
+    @must_pause_first
     def test_no_hook_is_added_to_a_program_without_one(self):
         self.run_program("assert read() == (True, 'OSError')", "sys.audit(None)")
 

@@ -17,7 +17,7 @@ import tempfile
 from pathlib import Path
 
 from tools import framework_env
-from tools.environments import ensure_python
+from tools.conda import ensure_python
 from tools.requirements import ROOT
 from tools.torch_env import CACHE, BuildError
 

@@ -6,12 +6,11 @@ import subprocess
 from pathlib import Path
 
 from tools import framework_env, torch_env
-from tools.environments import ensure_python, run
+from tools.conda import ensure_python, run
 from tools.requirements import ROOT
 from tools.torch_env import CACHE, NEWEST, BuildError
 
-OTHER_PYTHONS = {"3.12": (), "3.14": ("py-spy==0.4.4",)}
-"""The further packages of each Python. Python 3.14 does not fork loader workers, so their stacks need py-spy."""
+OTHER_PYTHONS = ("3.12", "3.14")
 BUILD = """
 import pathlib, sys
 from tools import framework_env
@@ -34,9 +33,6 @@ def ensure_other_interpreter(python_version: str) -> Path:
     try:
         base = ensure_python(cache / "python", f"python={python_version}", "pip")
         run(base, "-c", BUILD, result, directory=ROOT, XDG_CACHE_HOME=str(cache))
-        python = Path(result.read_text())
-        for package in OTHER_PYTHONS[python_version]:
-            run(base, "-m", "pip", "--python", python, "install", "--quiet", package, directory=cache)
+        return Path(result.read_text())
     except (OSError, subprocess.SubprocessError) as error:
         raise BuildError(f"no environment with Python {python_version}: {error}") from None
-    return python

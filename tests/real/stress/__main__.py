@@ -15,7 +15,8 @@ from flodl_tw.agent.rank_site.sitecustomize import DIRECTORY
 from tests.real.nccl import library
 from tests.real.stress.agent import HarmError, StressedRank
 from tools import framework_env
-from tools.environments import PYTHONS, ensure_python
+from tools.conda import ensure_python
+from tools.environments import PYTHONS
 from tools.torch_env import CACHE
 
 PROGRAMS = Path(__file__).resolve().with_name("programs")
