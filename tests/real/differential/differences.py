@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import json
 import re
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -70,6 +71,10 @@ def is_same_text(torchrun, launch):
     return first.replace("\r", "").removesuffix("\n") == second.replace("\r", "").removesuffix("\n")
 
 
+def adds_only_faulthandler(torchrun, launch):
+    return ast.literal_eval(launch) == ast.literal_eval(torchrun) | {"faulthandler": True}
+
+
 def is_error_file(text):
     message = json.loads(text)["message"]
     return bool(message["message"] and message["extraInfo"]["timestamp"].isdecimal() and message["errorCode"])
@@ -79,9 +84,10 @@ RUN_PATH = where(program="run path")
 VIRTUAL = where(ranks="virtual")
 PROBE_MODULES = (
     "flodl_(probe|audit|errors|exits|reserve|result|snapshot|stacks|threads|torch_state)"
-    "|faulthandler|gc|atexit|threading|_socket|_weakrefset"
-    "|_?collections|_?functools|_?operator|itertools|keyword|reprlib|types"
+    "|faulthandler|gc|atexit|threading|_contextvars|_socket|_weakrefset"
+    "|_?collections|_?functools|_?operator|itertools|keyword|reprlib|_?types"
 )
+FAULTHANDLER_OPTION = Rule("sys._xoptions", ".*", ".*", has_probe, adds_only_faulthandler, is_only_in="newest")
 
 RESULTS = (
     Difference(
@@ -341,13 +347,15 @@ ENVIRONMENT = (
     Difference(
         "The probe",
         "A Python rank starts with [the probe's](diagnosis.md#the-probe) thread, socket and modules, a handler for "
-        "SIGRTMIN+5, a wrapper around `sys.exit`, and `faulthandler` enabled. `--no-probe` turns this off.",
+        "SIGRTMIN+5, a wrapper around `sys.exit`, and `faulthandler` enabled. From Python 3.14 on, `sys._xoptions` "
+        "passes `faulthandler` on to multiprocessing's processes. `--no-probe` turns this off.",
         "The probe detects hangs and records errors.",
         Rule("Threads", "1", "2", has_probe),
         Rule("other descriptors", "", "socket", has_probe),
         Rule(f"module ({PROBE_MODULES})", ABSENT, "loaded", has_probe),
         Rule(r"caught SIG(RTMIN\+5|ABRT|BUS|FPE|ILL|SEGV)", ABSENT, "True", has_probe),
         Rule("faulthandler", "False", "True", has_probe),
+        *([FAULTHANDLER_OPTION] if sys.version_info >= (3, 14) else []),
     ),
     Difference(
         "`PYTHONPATH`",
