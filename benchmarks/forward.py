@@ -128,7 +128,8 @@ def main() -> None:
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         load = directory / "forward_load"
-        subprocess.run([find_program("cc"), "-O2", "-pthread", "-o", load, HERE / "forward_load.c"], check=True)
+        flags = ("-std=gnu23", "-O2", "-pthread")
+        subprocess.run([find_program("cc"), *flags, "-o", load, HERE / "forward_load.c"], check=True)
         backend = int(stack.enter_context(spawn(load)).stdout.readline())
         flags = [f"--{channel}=tcp:127.0.0.1:{backend}" for channel in ("data", "control")]
         if options.transports:

@@ -37,7 +37,7 @@ static int create_socket(void) {
 
 static void *serve(void *unused) {
     char buffer[MAX_BYTES] = {0}, header[HEADER_BYTES];
-    for (int fd; (fd = accept(listener, NULL, NULL)) >= 0; close(fd)) {
+    for (int fd; (fd = accept(listener, nullptr, nullptr)) >= 0; close(fd)) {
         if (recv(fd, header, HEADER_BYTES, MSG_PEEK | MSG_WAITALL) != HEADER_BYTES) continue;
         for (ssize_t count; (count = recv(fd, buffer, MAX_BYTES, 0)) > 0;) {
             if (header[4] == DOWNLOAD) while (send(fd, buffer, MAX_BYTES, MSG_NOSIGNAL) > 0) {}
@@ -62,14 +62,14 @@ static void *run_client(void *unused) {
         if (mode == UPLOAD && (shutdown(fd, SHUT_WR) || recv(fd, buffer, 1, 0))) err(1, "incomplete upload");
         close(fd);
     } while (now() < deadline);
-    return NULL;
+    return nullptr;
 }
 
 static void run_threads(int count, void *(*function)(void *)) {
     pthread_t threads[count];
     for (int i = 0; i < count; i++)
-        if (pthread_create(&threads[i], NULL, function, NULL)) errx(1, "cannot create a thread");
-    for (int i = 0; i < count; i++) pthread_join(threads[i], NULL);
+        if (pthread_create(&threads[i], nullptr, function, nullptr)) errx(1, "cannot create a thread");
+    for (int i = 0; i < count; i++) pthread_join(threads[i], nullptr);
 }
 
 int main(int argc, char **argv) {

@@ -68,7 +68,9 @@ def fetch_libtorch() -> Path:
     if libtorch.exists():
         return libtorch
     with tempfile.TemporaryDirectory(dir=CACHE) as staging:
-        run(sys.executable, "-m", "pip", "download", "-q", "--no-deps", "--only-binary=:all:", "-d", staging, *WHEELS)
+        # This release has no wheel for Python 3.15, and libtorch is the same in each of the others.
+        options = ("--quiet", "--no-deps", "--only-binary=:all:", "--python-version=3.14", f"--dest={staging}")
+        run(sys.executable, "-m", "pip", "download", *options, *WHEELS)
         lib = Path(staging, "torch", "lib")
         lib.mkdir(parents=True)
         for path in Path(staging).glob("*.whl"):
@@ -136,7 +138,7 @@ def build() -> Path:
         return program
     if (sys.platform, platform.machine()) != ("linux", "x86_64"):
         raise BuildError(f"{platform.machine()} {sys.platform} is not supported; use x86-64 Linux")
-    for tool, package in (("cargo", "Rust 1.91 or later"), ("c++", "g++")):
+    for tool, package in (("cargo", "Rust 1.100 or later"), ("c++", "g++")):
         if shutil.which(tool) is None:
             raise BuildError(f"{tool} is not on PATH; install {package}")
     program.parent.mkdir(parents=True, exist_ok=True)

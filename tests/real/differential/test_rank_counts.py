@@ -54,7 +54,7 @@ class RankCountTests(unittest.TestCase):
 
     def count_torchrun_ranks(self, cases):
         library, source = self.directory / "libnvidia-ml.so.1", Path(__file__).with_name("nvml.c")
-        subprocess.run(["gcc", "-shared", "-fPIC", "-o", library, source], check=True)
+        subprocess.run(["gcc", "-std=gnu23", "-shared", "-fPIC", "-o", library, source], check=True)
         environ = {"LD_LIBRARY_PATH": str(self.directory), "PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
         return json.loads(subprocess.check_output([self.python, "-c", COUNT, json.dumps(cases)], env=environ))
 

@@ -172,12 +172,12 @@ static void *run_device(void *unused) {
         while (completed == enqueued) usleep(POLL_MICROSECONDS);
         Operation next = queue[completed % QUEUE_DEPTH];
         switch (next.kind) {
-        case KERNEL: nanosleep(&(struct timespec){next.milliseconds / 1000, next.milliseconds % 1000 * 1000000L}, NULL); break;
+        case KERNEL: nanosleep(&(struct timespec){next.milliseconds / 1000, next.milliseconds % 1000 * 1000000L}, nullptr); break;
         case COLLECTIVE: run_collective(next.comm, &next.collective); break;
         case TRANSFER: transfer(next.comm, next.peer); break;
         }
     }
-    return NULL;
+    return nullptr;
 }
 
 static int synchronize(long position) {
@@ -190,7 +190,7 @@ static int synchronize(long position) {
 static int enqueue(Operation operation) {
     pthread_t thread;
     pthread_mutex_lock(&enqueue_lock);
-    if (!enqueued) pthread_create(&thread, NULL, run_device, NULL);
+    if (!enqueued) pthread_create(&thread, nullptr, run_device, nullptr);
     synchronize(enqueued - QUEUE_DEPTH + 1);
     queue[enqueued % QUEUE_DEPTH] = operation;
     enqueued++;
@@ -252,7 +252,7 @@ int cudaGetDeviceProperties_v2(int *fields) { return cudaGetDeviceProperties(fie
 /* CUDA: memory */
 
 int cudaMalloc(void **memory, size_t size) {
-    *memory = size > MEMORY_BYTES ? NULL : aligned_alloc(512, size);
+    *memory = size > MEMORY_BYTES ? nullptr : aligned_alloc(512, size);
     return initialize() ?: *memory ? 0 : CUDA_NO_MEMORY;
 }
 int cudaHostAlloc(void **memory, size_t size) { *memory = calloc(size, 1); return initialize(); }
@@ -333,7 +333,7 @@ int ncclCommInitRank(Comm **comm, int size, UniqueId id, int rank) {
     int file = open(id.path, O_RDWR | O_CREAT, 0600);
     Shared *shared = MAP_FAILED;
     size_t bytes = sizeof(Shared) + (is_moving_data ? size * sizeof(Chunk) : 0);
-    if (!ftruncate(file, bytes)) shared = mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    if (!ftruncate(file, bytes)) shared = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
     close(file);
     if (shared == MAP_FAILED) return NCCL_SYSTEM_ERROR;
     *comm = malloc(sizeof(Comm));
@@ -358,7 +358,7 @@ int ncclCommSplit(Comm *parent, int color, int key, Comm **comm) {
     }
     barrier(parent); /* The next split overwrites the colors. */
     snprintf(id.path, sizeof id.path, "%.90s-%d-%d", parent->id.path, parent->splits++, color);
-    *comm = NULL;
+    *comm = nullptr;
     return color < 0 ? 0 : ncclCommInitRank(comm, size, id, rank);
 }
 

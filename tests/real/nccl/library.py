@@ -21,7 +21,7 @@ def ensure_library() -> Path:
         library.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=library.parent) as directory:
             part = Path(directory, SONAME)
-            flags = ("-shared", "-fPIC", "-O1", "-pthread", f"-Wl,-soname,{SONAME}")
+            flags = ("-std=gnu23", "-shared", "-fPIC", "-O1", "-pthread", f"-Wl,-soname,{SONAME}")
             Steps().run("simulated device", "gcc", *flags, "-o", str(part), str(SOURCE))
             part.replace(library)
     return library
