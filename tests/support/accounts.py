@@ -59,8 +59,10 @@ def format_software_mounts():
 
     They may be in root's home. The script covers such a directory with one that has only them, and needs its own /run.
     """
+    named = {Path(each) for each in (ROOT, sys.prefix, sys.base_prefix, CACHE)}
     hidden = {}
-    for path in sorted({Path(each).resolve() for each in (ROOT, sys.prefix, sys.base_prefix, CACHE)}):
+    # A link and its target can each be hidden, as when one of pyenv's versions is a link to another directory.
+    for path in sorted(named | {each.resolve() for each in named}):
         if closed := [parent for parent in path.parents if not parent.stat().st_mode & stat.S_IXOTH]:
             hidden.setdefault(closed[-1], []).append(path)
 
