@@ -91,7 +91,9 @@ def _install_packages(root):
 def _copy_libraries(root):
     """Copy the shared libraries that the image's files need, and the loader."""
     files = [*(root / "usr/bin").iterdir(), *root.rglob("*.so")]
-    listing = subprocess.run(["ldd", *files], capture_output=True, text=True).stdout
+    # A Python such as conda's has its own libraries, which it finds by a path relative to the original files.
+    environ = os.environ | {"LD_LIBRARY_PATH": f"{sys.base_prefix}/lib"}
+    listing = subprocess.run(["ldd", *files], env=environ, capture_output=True, text=True).stdout
     for name, path in set(re.findall(r"^\t(\S+) => (/\S+)", listing, re.M)):
         if not Path(path).is_relative_to(root):
             shutil.copy(path, root / "usr/lib" / name)
