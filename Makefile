@@ -124,7 +124,7 @@ differential: torch-env
 	DIFFERENTIAL_TESTS=1 $(PYTEST) -n 3 tests/real/differential
 
 ## Crash and stop the examples and TRL, with real FSDP2, Trainer and Lightning. FULL=1 adds more tools and faults.
-# Needs g++ and ninja. FULL=1 downloads two pretrained models.
+# Needs g++ and ninja. FULL=1 also needs micromamba, and downloads two pretrained models.
 frameworks: framework-env
 	$(BIN)/python -m tools.tuning_env $(if $(filter 1,$(FULL)),,trl trl-extended)
 	FRAMEWORK_TESTS=1 $(PYTEST) --dist load --maxschedchunk 1 -n 2 tests/real/frameworks tests/real/resume

@@ -1,19 +1,27 @@
 """Build environments with fine-tuning tools that use transformers' Trainer, for the tests of ``--auto-resume``.
 
 TRL's environments extend the first one of ``framework_env.py``. LLaMA-Factory, ms-swift and axolotl need older
-libraries, so each has an environment of its own. The exit status is 1 if a build fails.
+libraries, so each has an environment of its own. Those libraries fail on newer Pythons, where these tools get
+conda-forge's Python 3.13. The exit status is 1 if a build fails.
 
 usage: python -m tools.tuning_env [trl] [trl-extended] [old-accelerate] [llamafactory] [swift] [axolotl]
 """
 
 from __future__ import annotations
 
+import subprocess
 import sys
 from dataclasses import dataclass
 from pathlib import Path
 
 from tools import framework_env, torch_env
+from tools.conda import ensure_python, run
+from tools.requirements import ROOT
 from tools.torch_env import NEWEST, BuildError
+
+OLDER_PYTHON = "3.13"
+OLDER_CACHE = torch_env.CACHE / "tuning" / OLDER_PYTHON
+"""The directories of the environments do not name the Python, so it needs its own cache."""
 
 
 @dataclass(frozen=True)
@@ -25,16 +33,36 @@ class Environment:
     extends_frameworks: bool = False
     source_packages: tuple[str, ...] = ()
     """The requirements that have no wheel on PyPI."""
+    has_old_libraries: bool = False
+
+    @property
+    def needs_older_python(self) -> bool:
+        return self.has_old_libraries and sys.version_info >= (3, 14)
 
     @property
     def directory(self) -> Path:
-        return torch_env.CACHE / f"{self.name}-{NEWEST}"
+        cache = OLDER_CACHE / torch_env.CACHE.name if self.needs_older_python else torch_env.CACHE
+        return cache / f"{self.name}-{NEWEST}"
 
     def ensure(self) -> Path:
         """Return the interpreter, building the environment if needed. Raise BuildError on failure."""
-        framework_env.ensure_environment()
+        if self.needs_older_python:
+            return self._ensure_with_older_python()
+
+        if self.extends_frameworks:
+            framework_env.ensure_environment()
+        else:
+            torch_env.ensure_environment(NEWEST)
         inherited = framework_env.REQUIREMENTS if self.extends_frameworks else ""
         return framework_env.build_if_outdated(self.directory, inherited + self.requirements, self._build)
+
+    def _ensure_with_older_python(self) -> Path:
+        try:
+            python = ensure_python(OLDER_CACHE / "python", f"python={OLDER_PYTHON}", "pip")
+            run(python, "-m", "tools.tuning_env", self.name, directory=ROOT, XDG_CACHE_HOME=str(OLDER_CACHE))
+        except (OSError, subprocess.SubprocessError) as error:
+            raise BuildError(f"no environment with {self.name} on Python {OLDER_PYTHON}: {error}") from None
+        return self.directory / "bin" / "python"
 
     def _build(self) -> None:
         steps = torch_env.Steps()
@@ -75,7 +103,7 @@ LLAMA_FACTORY = Environment(
 llamafactory==0.9.5 accelerate==1.11.0 peft==0.18.1 torchdata==0.11.0 torchvision==0.29.2 trl==0.24.0
 
 aiohappyeyeballs==2.7.1 aiohttp==3.14.5 aiosignal==1.4.0 annotated-doc==0.0.7 annotated-types==0.9.0 anyio==4.16.0
-attrs==26.1.0 av==19.2.0 certifi==2026.10.19.post1 charset-normalizer==3.5.3 click==8.5.1 contourpy==1.4.0
+attrs==26.1.0 av==16.0.0 certifi==2026.10.19.post1 charset-normalizer==3.5.3 click==8.5.1 contourpy==1.4.0
 cycler==0.12.1 datasets==4.0.0 dill==0.3.8 docstring-parser==0.18.0 einops==0.8.2 fastapi==0.170.1 filelock==4.7.0
 fire==0.7.1 fonttools==4.69.1 frozenlist==1.8.0 fsspec==2025.3.0 h11==0.16.0 hf-xet==1.8.2 huggingface-hub==0.36.2
 idna==3.22 jinja2==3.1.6 kiwisolver==1.5.1 markdown-it-py==4.4.0 markupsafe==3.0.4 matplotlib==3.11.2 mdurl==0.1.2
@@ -87,6 +115,7 @@ starlette==1.11.2 termcolor==3.4.0 tiktoken==0.14.0 tokenizers==0.22.2 tqdm==4.7
 typing-inspection==0.4.5 tyro==0.8.14 tzdata==2026.6 urllib3==2.8.1 uvicorn==0.58.0 xxhash==4.1.0 yarl==1.25.1
 """,
     "from transformers import LlamaForCausalLM, Trainer",
+    has_old_libraries=True,
 )
 SWIFT = Environment(
     "swift",
@@ -111,32 +140,34 @@ typer==0.30.3 typing-inspection==0.4.5 tzdata==2026.6 urllib3==2.8.1 uvicorn==0.
 yarl==1.25.1 zstandard==0.26.0
 """,
     "from transformers import LlamaForCausalLM, Trainer",
+    has_old_libraries=True,
 )
 AXOLOTL = Environment(
     "axolotl",
     """
-axolotl==0.19.0 accelerate==1.13.0 axolotl-contribs-lgpl==0.0.7 bitsandbytes==0.50.2 peft==0.20.0 torchao==0.17.0
-trl==1.9.0
+axolotl==0.21.0 accelerate==1.15.0 axolotl-contribs-lgpl==0.0.7 bitsandbytes==0.50.2 peft==0.21.2 torchao==0.18.0
+trl==1.14.1
 
 addict==2.4.0 aiohappyeyeballs==2.7.1 aiohttp==3.14.5 aiosignal==1.4.0 annotated-doc==0.0.7 annotated-types==0.9.0
 anyio==4.17.0 attrs==26.1.0 backoff==2.2.1 certifi==2026.10.19.post1 charset-normalizer==3.5.3 click==8.5.1
-colorama==0.4.6 cwevals==0.0.1b3 datasets==4.8.4 dill==0.4.1 distro==1.9.0 evaluate==0.4.1 fastcore==2.3.47
-filelock==4.7.0 fire==0.7.1 frozenlist==1.8.0 fsspec==2025.10.0 h11==0.16.0 hf-xet==1.4.3 httpcore==1.0.9 httpx==0.29.0
-huggingface-hub==1.17.0 idna==3.22 jinja2==3.1.6 llvmlite==0.50.0 markdown-it-py==4.4.0 markupsafe==3.0.4 mdurl==0.1.2
+colorama==0.4.6 cwevals==0.0.1b3 datasets==5.0.1 dill==0.4.1 distro==1.9.0 evaluate==0.4.1 fastcore==2.3.47
+filelock==4.7.0 fire==0.7.1 frozenlist==1.8.0 fsspec==2025.10.0 h11==0.16.0 hf-xet==1.8.2 httpcore==1.0.9 httpx==0.29.0
+huggingface-hub==1.33.0 idna==3.22 jinja2==3.1.6 llvmlite==0.50.0 markdown-it-py==4.4.0 markupsafe==3.0.4 mdurl==0.1.2
 multidict==7.3.0 multiprocess==0.70.19 networkx==3.6.1 numba==0.68.1 opentelemetry-api==1.46.2
 opentelemetry-exporter-otlp-proto-common==1.46.2 opentelemetry-proto==1.46.2 opentelemetry-sdk==1.46.2
 opentelemetry-semantic-conventions==0.67b2 packaging==26.0 pandas==3.1.2 pillow==13.0.0 platformdirs==4.16.0
-posthog==6.7.11 propcache==0.5.4 protobuf==7.37.1 psutil==7.2.2 pyarrow==27.0.0 pydantic-core==2.50.5 pydantic==2.14.4
-pygments==2.21.1 python-dateutil==4.0.0 pyyaml==6.0.5 regex==2026.12.32 requests==2.34.2 responses==0.18.0 rich==15.0.0
-safetensors==0.8.0 shellingham==1.5.4 six==1.17.0 sniffio==1.3.1 termcolor==3.4.0 tokenizers==0.23.1 tqdm==4.70.2
-transformers==5.16.1 triton==3.9.0 typer==0.25.1 typing-inspection==0.4.5 tzdata==2026.6 urllib3==2.8.1 wandb==0.32.0
+posthog==6.7.11 propcache==0.5.4 protobuf==7.37.1 psutil==7.2.2 pyarrow==27.0.0 pydantic-core==2.46.5 pydantic==2.13.5
+pygments==2.21.1 python-dateutil==4.0.0 pyyaml==6.0.3 regex==2026.12.32 requests==2.34.2 responses==0.18.0 rich==15.0.0
+safetensors==0.8.0 shellingham==1.5.4 six==1.17.0 sniffio==1.3.1 termcolor==3.4.0 tokenizers==0.23.3 tqdm==4.70.2
+transformers==5.20.1 triton==3.9.0 typer==0.25.1 typing-inspection==0.4.5 tzdata==2026.6 urllib3==2.8.1 wandb==0.32.0
 xxhash==4.1.0 yarl==1.25.1
 """,
     # Importing axolotl's trainer would start its telemetry.
     "from transformers import LlamaForCausalLM, Trainer",
+    has_old_libraries=True,
     source_packages=("axolotl-contribs-lgpl",),
 )
-"""Has only the libraries that supervised fine-tuning imports. axolotl declares support for torch up to 2.13."""
+"""Has only the libraries that supervised fine-tuning imports. axolotl declares support for torch up to 2.14."""
 ENVIRONMENTS = {
     environment.name: environment for environment in (TRL, TRL_EXTENDED, OLD_ACCELERATE, LLAMA_FACTORY, SWIFT, AXOLOTL)
 }
