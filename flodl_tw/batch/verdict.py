@@ -71,7 +71,7 @@ def decide(ending: Ending, state: JobState | None, nodes: int) -> Verdict:
     if training is None and ending.srun_status == 0:
         return NO_RESULT
     if training is not None and training.result == DONE:
-        return Verdict(Action.COMPLETE) if ending.srun_status == 0 else _judge_failed_srun(training, state, nodes)
+        return _judge_done(training, ending.srun_status, state, nodes)
     return _judge_failure(training, state, nodes)
 
 
@@ -82,8 +82,13 @@ def is_cut_short(training: Training | None, signal_age: float | None) -> bool:
     return training is None or training.result not in _FINAL_RESULTS or signal_age >= training.age
 
 
-def _judge_failed_srun(training: Training, state: JobState | None, nodes: int) -> Verdict:
+def _judge_done(training: Training, srun_status: int | None, state: JobState | None, nodes: int) -> Verdict:
     """Judge a run that is done. ``srun`` also fails for a dead node or an OOM kill that the training has survived."""
+    # In Slurm 22.05, srun exits with 0 although a node has died, so that status says nothing of the node's save.
+    has_all_nodes = state is not None and state.nodes >= nodes
+    if srun_status == 0 and (has_all_nodes or training.unsettled_host is None):
+        return Verdict(Action.COMPLETE)
+
     if training.oom_host is not None:
         problem = f"the kernel killed a process on host {training.oom_host!r} for lack of memory"
         return Verdict(Action.FAIL, f"{problem}, although the ranks exited with 0; request more memory, or use less")

@@ -52,7 +52,6 @@ class FailedStepTests(SlurmTestCase):
         self.assert_ends("FAILED", 143)
         self.assertIn("may have been cut off", self.read("out"))
 
-    @full_only
     def test_job_is_requeued_if_a_node_dies_during_its_background_save(self):
         self.start_background_save()
         self.lose("node2")

@@ -36,10 +36,7 @@ def is_stopped(ending, state):
 
 
 def has_lost_save(ending):
-    training = ending.training
-    return (
-        get_result(ending) == "done" and ending.srun_status != 0 and training.unsettled_host and not training.oom_host
-    )
+    return get_result(ending) == "done" and ending.training.unsettled_host and not ending.training.oom_host
 
 
 def is_unexplained(ending, state):
@@ -61,9 +58,9 @@ class VerdictTests(unittest.TestCase):
         def condition(ending, state):
             if get_result(ending) != "done" or is_stopped(ending, state):
                 return False
-            return ending.srun_status == 0 or (
-                state and not (ending.training.oom_host or ending.training.unsettled_host)
-            )
+            if ending.srun_status == 0:
+                return not ending.training.unsettled_host or (state and state.nodes == NODES)
+            return state and not (ending.training.oom_host or ending.training.unsettled_host)
 
         self.assert_exactly_when(Action.COMPLETE, condition)
 
