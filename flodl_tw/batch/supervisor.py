@@ -61,6 +61,7 @@ class Supervisor:
     """Asks the controller to stop the run for a reason, and returns whether it has answered."""
     kill_srun: Callable[[], None]
     log: Callable[[str], None]
+    is_wrapped: bool = False
 
     def __post_init__(self) -> None:
         self.stop_signal: int | None = None
@@ -199,7 +200,7 @@ class Supervisor:
         has_waited = False
         while True:
             state = await self.run_blocking(self.job.read)
-            ending = Ending(self._training, srun_status, self._signal_age, precedes_preemption)
+            ending = Ending(self._training, srun_status, self._signal_age, precedes_preemption, self.is_wrapped)
             verdict = decide(ending, state, self.nodes)
             if verdict.action is not Action.AWAIT_REMOVAL or self.stop_signal or self.clock.seconds() >= deadline:
                 return state, verdict

@@ -30,7 +30,7 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """What ``batch`` knows once the training's step is over."""
+    """The facts about the training's step after it has ended."""
 
     training: Training | None
     """None if the controller's launcher has sent no result."""
@@ -40,6 +40,8 @@ class Ending:
     """The seconds from the signal of the time limit until the result's arrival, or None without that signal."""
     precedes_preemption: bool = False
     """Whether Slurm had not preempted the job when the result arrived."""
+    is_wrapped: bool = False
+    """Whether ``--srun`` may have put a program before the launchers."""
 
 
 OUT_OF_TIME = Verdict(Action.REQUEUE, "it has reached its time limit")
@@ -71,7 +73,7 @@ def decide(ending: Ending, state: JobState | None, nodes: int) -> Verdict:
     if training is None and ending.srun_status == 0:
         return NO_RESULT
     if training is not None and training.result == DONE:
-        return _judge_done(training, ending.srun_status, state, nodes)
+        return _judge_done(training, ending, state, nodes)
     return _judge_failure(training, state, nodes)
 
 
@@ -82,11 +84,11 @@ def is_cut_short(training: Training | None, signal_age: float | None) -> bool:
     return training is None or training.result not in _FINAL_RESULTS or signal_age >= training.age
 
 
-def _judge_done(training: Training, srun_status: int | None, state: JobState | None, nodes: int) -> Verdict:
+def _judge_done(training: Training, ending: Ending, state: JobState | None, nodes: int) -> Verdict:
     """Judge a run that is done. ``srun`` also fails for a dead node or an OOM kill that the training has survived."""
-    # In Slurm 22.05, srun exits with 0 although a node has died, so that status says nothing of the node's save.
-    has_all_nodes = state is not None and state.nodes >= nodes
-    if srun_status == 0 and (has_all_nodes or training.unsettled_host is None):
+    # A wrapper can hide a launcher's status, and Slurm 22.05 ignores the task of a dead node.
+    srun_covers_launchers = not ending.is_wrapped and state is not None and state.nodes >= nodes
+    if ending.srun_status == 0 and (srun_covers_launchers or training.unsettled_host is None):
         return Verdict(Action.COMPLETE)
 
     if training.oom_host is not None:

@@ -19,6 +19,7 @@ from flodl_tw.batch.slurm_job import SlurmJob
 from flodl_tw.batch.step import Step
 from flodl_tw.batch.supervisor import SIGNALS, Supervisor
 from flodl_tw.cli.terminal import log, prepare_reactor, run_reactor
+from flodl_tw.config.batch_options import SRUN
 from flodl_tw.core.tokens import SALT_BYTES, TOKEN_VARIABLE
 from flodl_tw.launch.agent_settings import omit_cluster_variables, read_own_options
 from flodl_tw.util.reactor import IReactor
@@ -48,11 +49,17 @@ def batch(args: Mapping[str, object], program: list[str], environ: Mapping[str, 
         hint = "to train, requeue it again"
         log(f"job {job.name} has already ended with status {status}, so this run does nothing; {hint}")
         return status
-    return _supervise(job, extra_run, allocation, command, environ)
+    return _supervise(job, extra_run, allocation, command, environ, is_wrapped=bool(options[SRUN]))
 
 
 def _supervise(
-    job: SlurmJob, extra_run: ExtraRun, allocation: Allocation, command: Sequence[str], environ: Mapping[str, str]
+    job: SlurmJob,
+    extra_run: ExtraRun,
+    allocation: Allocation,
+    command: Sequence[str],
+    environ: Mapping[str, str],
+    *,
+    is_wrapped: bool,
 ) -> int:
     token = secrets.token_bytes(SALT_BYTES)
     step = Step(command, {**environ, TOKEN_VARIABLE: token.hex()})
@@ -65,7 +72,7 @@ def _supervise(
     # By the time limit, an upgrade may have replaced the files.
     reactor.callLater(0, import_module, "flodl_tw.cli.client")
     abort = partial(_abort, reactor, allocation, token)
-    supervisor = Supervisor(reactor, job, extra_run, allocation.nodes, run_blocking, abort, step.kill, log)
+    supervisor = Supervisor(reactor, job, extra_run, allocation.nodes, run_blocking, abort, step.kill, log, is_wrapped)
     receiver = _ResultReceiver(token, supervisor.handle_result)
     reactor.listenUNIXDatagram(get_address(token), receiver, MAX_RESULT_BYTES, 0o600)
     status = run_reactor(

@@ -52,6 +52,14 @@ class FailedStepTests(SlurmTestCase):
         self.assert_ends("FAILED", 143)
         self.assertIn("may have been cut off", self.read("out"))
 
+    def test_wrapper_does_not_hide_a_launcher_that_is_killed_during_a_background_save(self):
+        script = '"$@" & echo $! >launcher.$(hostname); wait'
+        self.cluster.environ["FLODL_TW_SRUN"] = self.write_script("wrapper.sh", script)
+        self.start_background_save()
+        self.shell(f"srun --jobid={self.job} --overlap -N1 --nodelist=node2 sh -c 'kill -KILL $(cat launcher.node2)'")
+        self.assert_ends("FAILED")
+        self.assertIn("may have been cut off", self.read("out"))
+
     def test_job_is_requeued_if_a_node_dies_during_its_background_save(self):
         self.start_background_save()
         self.lose("node2")

@@ -21,7 +21,7 @@ TRAININGS = (
     ),
 )
 STATES = (None, *(JobState(*values) for values in product(FLAGS, (NODES - 1, NODES), FLAGS)))
-ENDINGS = [Ending(*values) for values in product(TRAININGS, (None, 0, 1, 42), (None, BEFORE, AFTER), FLAGS)]
+ENDINGS = [Ending(*values) for values in product(TRAININGS, (None, 0, 1, 42), (None, BEFORE, AFTER), FLAGS, FLAGS)]
 
 
 def get_result(ending):
@@ -59,7 +59,7 @@ class VerdictTests(unittest.TestCase):
             if get_result(ending) != "done" or is_stopped(ending, state):
                 return False
             if ending.srun_status == 0:
-                return not ending.training.unsettled_host or (state and state.nodes == NODES)
+                return not ending.training.unsettled_host or (state and state.nodes == NODES and not ending.is_wrapped)
             return state and not (ending.training.oom_host or ending.training.unsettled_host)
 
         self.assert_exactly_when(Action.COMPLETE, condition)
