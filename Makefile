@@ -34,7 +34,7 @@ SMOKE_BENCHMARKS := $(filter-out $(if $(filter 1,$(FULL)),,$(SLOW_BENCHMARKS)),$
 # `make help` lists these first.
 COMMON := demo unit check test test-portable test-full docs clean
 
-.PHONY: help unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos stress network nccl differential frameworks slurm apptainer kubernetes ssh diagnosis diagnosis-ci diagnosis-pythons demo docs check peers torch-env framework-env torch torch-versions environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
+.PHONY: help unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos stress network nccl differential frameworks slurm apptainer kubernetes ssh diagnosis diagnosis-ci diagnosis-pythons demo docs check peers torch-env framework-env torch torch-versions trainer-versions environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
 
 ## Run the tests that need no processes or sockets (the default).
 unit: $(VENV)/ready
@@ -124,8 +124,9 @@ differential: torch-env
 	DIFFERENTIAL_TESTS=1 $(PYTEST) -n 3 tests/real/differential
 
 ## Crash and stop the examples and TRL, with real FSDP2, Trainer and Lightning. FULL=1 adds more tools and faults.
-# Needs g++ and ninja. FULL=1 also needs micromamba, and downloads two pretrained models.
+# Needs g++, ninja and what torch-env needs. FULL=1 also downloads three pretrained models.
 frameworks: framework-env
+	$(BIN)/python -m tools.trainer_env
 	$(BIN)/python -m tools.tuning_env $(if $(filter 1,$(FULL)),,trl trl-extended)
 	FRAMEWORK_TESTS=1 $(PYTEST) --dist load --maxschedchunk 1 -n 2 tests/real/frameworks tests/real/resume
 
@@ -184,6 +185,11 @@ torch: torch-env
 # Needs Python 3.11 or later, and what torch-env needs. It takes up to an hour on two cores.
 torch-versions: $(VENV)/ready
 	$(BIN)/python -m tests.real.versions $(if $(SUITE),--suite $(SUITE)) $(VERSIONS)
+
+## Test the corrections to Trainer on each minor version of transformers. VERSIONS="4.51.3 5.3.0" selects some.
+# Needs what torch-env needs. Each version takes about three minutes on two cores, and 300 MB in the cache.
+trainer-versions: $(VENV)/ready
+	$(BIN)/python -m tests.real.resume $(VERSIONS)
 
 ## Test the wheel on conda-forge's Python. FULL=1 adds the slow tests.
 # Needs micromamba. TESTS replaces pytest's arguments: TESTS="tests -n 2" is the whole suite.

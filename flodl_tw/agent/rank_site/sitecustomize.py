@@ -13,9 +13,9 @@ OBSERVER_VARIABLE = "FLODL_TW_WARM_OBSERVER"
 SOCKET_VARIABLE = "FLODL_TW_PROBE_SOCKET"
 """The agent's abstract socket address, the rank and, unless WORLD_SIZE has it, the world size, space-separated."""
 RESUME_VARIABLE = "FLODL_TW_TRAINER_STATUS"
-"""Enables ``flodl_resume``. It holds the path of that module's status file, and may be empty."""
+"""Enables ``--auto-resume``. It holds the path of the status file of ``flodl_resume``, and may be empty."""
 JOB_VARIABLE = "FLODL_TW_TRAINER_JOB"
-"""An ID that only the rounds of one job share, for ``flodl_resume``."""
+"""Enables ``flodl_resume``. It holds an encoded ``flodl_resume.job.Job``."""
 DIRECTORY = os.path.dirname(os.path.abspath(__file__))
 ONLY_ENTRY = DIRECTORY + os.sep
 """The spelling of this directory in a PYTHONPATH that would otherwise be empty."""
@@ -58,9 +58,9 @@ def main() -> None:
             sys.path.append(os.getcwd())
     observed = os.environ.pop(OBSERVER_VARIABLE, "")
     address = os.environ.pop(SOCKET_VARIABLE, "")
-    if RESUME_VARIABLE in os.environ:
+    if JOB_VARIABLE in os.environ:
         # This precedes the observer, which must be first in sys.meta_path.
-        __import__("flodl_resume").install(os.environ.pop(RESUME_VARIABLE), os.environ.pop(JOB_VARIABLE, ""))
+        __import__("flodl_resume").install(os.environ.pop(RESUME_VARIABLE, None), os.environ.pop(JOB_VARIABLE))
     if observed:
         sys.meta_path.insert(0, __import__("flodl_import_observer").ImportObserver(*observed.split(",")))
     if address:

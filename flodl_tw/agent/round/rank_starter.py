@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from flodl_tw.agent.gpu.devices import Device
+from flodl_tw.agent.rank_site.flodl_resume.job import Job
 from flodl_tw.agent.rank_site.sitecustomize import JOB_VARIABLE, RESUME_VARIABLE, add_to_path
 from flodl_tw.agent.round.error_reporter import ErrorReporter
 from flodl_tw.agent.round.local_rank import LocalRank
@@ -73,11 +74,7 @@ class RankStarter:
         environ |= probe_variables
         if rank == 0 and (step_file := self.reporter.files.get_step_path()):
             environ[STEP_FILE_VARIABLE] = step_file
-        if settings.has_auto_resume:
-            environ["PYTHONPATH"] = add_to_path(environ.get("PYTHONPATH", ""))
-            environ[RESUME_VARIABLE] = self.reporter.files.get_trainer_path(rank)
-            if assignment.group is not None:
-                environ[JOB_VARIABLE] = assignment.group.unique_id or assignment.group.run_id
+        environ |= self._get_trainer_variables(rank, environ)
         setup = settings.rank_setups[index] if settings.is_launched else None
         streams = [] if setup is None else setup.find_terminal_streams()
         spawn = None if warm is None else partial(warm.spawn, index)
@@ -93,6 +90,22 @@ class RankStarter:
             setup.bind(child.session)
         self.responder.children[rank] = child
         self.monitor.add(rank, child)
+
+    def _get_trainer_variables(self, rank: int, environ: Mapping[str, str]) -> dict[str, str]:
+        """Return the variables that make a rank wrap transformers' Trainer."""
+        group = self.assignment.group
+        has_option = self.settings.has_auto_resume
+        # If only some ranks corrected their Trainer, they would take other steps than the rest.
+        if not has_option and (group is None or not group.has_probes):
+            return {}
+
+        job = Job()
+        if group is not None:
+            job = Job(group.unique_id or group.run_id, group.round, group.slurm_job, group.requeues, group.is_elastic)
+        variables = {"PYTHONPATH": add_to_path(environ.get("PYTHONPATH", "")), JOB_VARIABLE: job.encode()}
+        if has_option:
+            variables[RESUME_VARIABLE] = self.reporter.files.get_trainer_path(rank)
+        return variables
 
     def _share_stdin(self, rank: int) -> int | None:
         """Return the terminal's descriptor if the rank may read it. Under ``launch``, as under torchrun, all may."""

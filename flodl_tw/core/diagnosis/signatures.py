@@ -48,7 +48,7 @@ class Symptom(Enum):
     SUBPROCESS = auto()
     """A process that the rank started has failed, and may have printed why."""
     CANNOT_RESUME = auto()
-    """A refusal of ``--auto-resume``, which a world of the same size would repeat."""
+    """A refusal to resume a Trainer, which a world of the same size would repeat."""
     LOGGED = auto()
     """The rank printed the exception, and may have survived it."""
     EXITED = auto()
@@ -112,7 +112,7 @@ SIGNATURES: Final = (
     Signature(Symptom.SUBPROCESS, r"^[\w.]*(CalledProcessError|BrokenProcessPool|ProcessExitedException): "),
     # These types are part of the wire protocol.
     Signature(Symptom.CHECKPOINT, rf"^{CHECKPOINT_ERROR}"),
-    Signature(Symptom.CANNOT_RESUME, r"^flodl_resume\.record\.PermanentCannotResumeError: "),
+    Signature(Symptom.CANNOT_RESUME, r"^flodl_resume\.record\.(Permanent|Fatal)CannotResumeError: "),
     Signature(Symptom.CANNOT_RESUME, r"^flodl_resume\.choice\.FinishedError: "),
     Signature(Symptom.LOGGED, rf"^{LOGGED}"),
     Signature(Symptom.EXITED, rf"^{HANDLED}|^(SystemExit|{NO_EXCEPTION}): "),

@@ -72,6 +72,7 @@ def restore_round(run: Run, record: RunRecord, live_hosts: Collection[str], now:
         rounds=True,
         receipt=compute_digest(run.run_id, number, assignments),
         unique_id="" if record.world_id == run.run_id else run.run_id,
+        is_elastic=run.window.is_elastic,
     )
     round_ = Round(world, None)
     round_.cause.restore(record.first_failure)

@@ -11,6 +11,7 @@ from flodl_tw.core.addresses import classify
 from flodl_tw.core.json_fields import encode_json
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.membership.roster import RosterLayout
+from flodl_tw.core.wire.negotiation import NO_OPTIONS
 
 FRAME_CEILING: Final = 1 << 30
 """The default maximum size of a relayed frame, in bytes."""
@@ -89,11 +90,27 @@ class World:
     """The results of ``_encode_shared`` by roster entry, with None for all other hosts."""
     unique_id: str = ""
     """The job's ID, or else the controller's random ID of the run if the hosts chose ``run_id`` and may reuse it."""
+    is_elastic: bool = False
+    """Whether the user has asked for a range of sizes."""
+    _trainer_facts: Mapping[str, object] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "world_size", sum(len(ranks) for _, ranks in self.assignments))
         object.__setattr__(self, "_group_ranks", {member: index for index, (member, _) in enumerate(self.assignments)})
         object.__setattr__(self, "rank0_address", self._rank0_address())
+        object.__setattr__(self, "_trainer_facts", self._describe_trainers())
+
+    def _describe_trainers(self) -> dict[str, object]:
+        """Return the facts on which all ranks must agree to correct transformers' Trainer, without the empty ones."""
+        options = [member.offer.options for member, _ in self.assignments]
+        first = options[0] if options else NO_OPTIONS
+        facts = {
+            "has_probes": all(each.is_extended and not each.has_no_probe for each in options),
+            "is_elastic": self.is_elastic,
+            "slurm_job": first.slurm_job,
+            "requeues": first.requeues,
+        }
+        return {name: value for name, value in facts.items() if value}
 
     def _rank0_address(self) -> str:
         offers = [member.offer for member, _ in self.assignments]
@@ -146,6 +163,7 @@ class World:
             "receipt": self.receipt,
             **({"unique_id": self.unique_id} if self.unique_id else {}),
             **({"coordinator": True} if self.launch.has_coordinator else {}),
+            **self._trainer_facts,
         }
         return encode_json(fields.as_json())[1:-1], encode_json(extensions)[1:-1]
 

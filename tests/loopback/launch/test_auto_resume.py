@@ -14,7 +14,7 @@ from types import SimpleNamespace
 class Arguments:
     output_dir, process_index, should_save, save_only_model = "out", 0, True, False
     world_size = train_batch_size = gradient_accumulation_steps = 1
-    auto_find_batch_size = False
+    auto_find_batch_size, save_total_limit = False, None
 class Trainer:
     args, train_dataset = Arguments(), None
     model = SimpleNamespace(named_parameters=list)
@@ -144,7 +144,7 @@ Trainer(lambda: None).train()
         self.assertEqual((node.wait(), node.out, node.lines("resum")), (0, b"[]\n", []), node.err)
 
     def test_every_command_and_the_variable_enable_the_option(self):
-        program = (sys.executable, "-c", "import sys; sys.exit('flodl_resume' not in sys.modules)")
+        program = (sys.executable, "-c", "import sys; sys.exit(sys.meta_path[0]._status_file is None)")
         for words, environ, status in (
             ("run -n1 --auto-resume --", {}, 0),
             ("launch --no-python", {"FLODL_TW_AUTO_RESUME": "1"}, 0),

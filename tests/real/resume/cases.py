@@ -1,6 +1,7 @@
-"""Runs ``programs/unaware.py``, and compares its models with those of an undisturbed run."""
+"""Runs a script in ``programs``, and compares its models with those of an undisturbed run."""
 
 import json
+import os
 import re
 import shlex
 from dataclasses import dataclass
@@ -10,10 +11,13 @@ from tests.loopback.forking import start_server
 from tests.real.frameworks.cases import ENVIRON, PRELOADED, FrameworkTestCase
 from tests.real.torch.cases import LONG
 from tests.support.releases import extract
+from tools import trainer_env
 
 PROGRAMS = Path(__file__).parent / "programs"
 RELEASE_0_9 = "0be2cb7c"
 RELEASE_0_10 = "a385c20b"
+RELEASE_VARIABLE = "TRANSFORMERS_UNDER_TEST"
+"""``make trainer-versions`` sets this to run tests with another release of transformers in place of the newest."""
 
 
 @dataclass
@@ -34,6 +38,10 @@ def list_steps(first, last):
     return list(range(first, last + 1))
 
 
+def kill_after(*steps):
+    return [["step", step, 0, "SIGKILL"] for step in steps]
+
+
 def select_release(release, *ranks):
     """Return the ``sites`` with which these ranks run an earlier release."""
     return dict.fromkeys(ranks, str(extract(release) / "flodl_tw/agent/rank_site"))
@@ -52,6 +60,7 @@ def read_files(directory):
 class ResumeTestCase(FrameworkTestCase):
     environ = ENVIRON
     preloaded = PRELOADED
+    script = "unaware.py"
     references = {}
 
     @property
@@ -69,7 +78,7 @@ class ResumeTestCase(FrameworkTestCase):
         directory = directory or self.directory
         for path in directory.glob("model-*"):
             path.unlink()
-        program = self.program(PROGRAMS / "unaware.py", *words.split())
+        program = self.program(PROGRAMS / self.script, *words.split())
         flags = [f"--nproc-per-node={ranks}", "--restart-backoff=0", *options.split(), *["--auto-resume"] * has_option]
         environ = self.environ | {"CASE": json.dumps(case), "HOME": str(directory), "LOGLEVEL": "WARNING"}
         environ |= self.variables
@@ -93,7 +102,7 @@ class ResumeTestCase(FrameworkTestCase):
         """Check that a launch succeeded with the models that the same case gives without faults or the option."""
         self.assertEqual(result.status, 0, result.console)
         case.pop("faults", None)
-        key = json.dumps([self.python, ranks, case], sort_keys=True)
+        key = json.dumps([self.python, self.script, ranks, case], sort_keys=True)
         if key not in self.references:
             reference = self.launch(ranks=ranks, directory=self.create_temp_dir(), has_option=False, **case)
             self.assertTrue(reference.status == 0 and reference.models, reference.console)
@@ -127,3 +136,45 @@ class ResumeTestCase(FrameworkTestCase):
         self.assertEqual(resumed.steps[:1] or [last_step + 1], [last_step + 1], resumed.console)
         self.assert_undisturbed(resumed, **case)
         return stopped, resumed
+
+
+class OwnChoiceTestCase(ResumeTestCase):
+    """Runs ``programs/own_choice.py``, by default on one rank and without the option. An epoch has five steps."""
+
+    script = "own_choice.py"
+    release = os.environ.get(RELEASE_VARIABLE)
+    """That of transformers, unless it is the newest."""
+
+    def setUp(self):
+        if self.release:
+            self.environment = trainer_env.get_directory(self.release)
+        if self.is_before(4, 47):
+            self.environ = self.environ | {"TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD": "1"}
+        super().setUp()
+
+    def is_before(self, *version):
+        return bool(self.release) and tuple(map(int, self.release.split("."))) < version
+
+    def launch(self, options="", *, ranks=1, has_option=False, **case):
+        return super().launch(options, ranks=ranks, has_option=has_option, **case)
+
+    def assert_undisturbed(self, result, *, ranks=1, has_option=False, **case):
+        super().assert_undisturbed(result, ranks=ranks, **case)
+
+    def restart(self, *steps, faults=(), **case):
+        """Run a job whose rank 0 is killed after each of these steps."""
+        faults = [*kill_after(*steps), *faults]
+        return self.launch(f"--max-restarts {len(faults)}", faults=faults, **case)
+
+    def assert_exact(self, *steps, **case):
+        result = self.restart(*steps, **case)
+        self.assert_undisturbed(result, **case)
+        return result
+
+    def requeue(self, count=1, job="7"):
+        """Make the next launches a run of this Slurm job."""
+        self.variables = {"SLURM_JOB_ID": job, "SLURM_RESTART_COUNT": str(count)}
+
+    def start_afresh(self):
+        self.directory = self.create_temp_dir()
+        self.variables = {}

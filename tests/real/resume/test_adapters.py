@@ -30,8 +30,8 @@ class AdapterTestCase(ResumeTestCase):
             self.assertEqual(self.read_digest("loaded", step, rank), self.read_digest("saved", step))
 
     def assert_widened_adapter_keeps_training(self, feature):
-        features = ["reads-model", "adapter-devices", feature]
-        result = self.launch("--max-restarts 2", model="bfloat16-lora", features=features, faults=TWO_KILLS)
+        features = ["reads-model", "adapter-devices", "narrow-after-restart", feature]
+        result = self.launch("--max-restarts 2", model="lora", features=features, faults=TWO_KILLS)
         self.assertEqual(result.status, 0, result.console)
         self.assertEqual(set((self.directory / "devices").read_text().split()), {"cpu"})
         self.assert_loaded_exactly(5)
@@ -50,7 +50,17 @@ class AdapterTests(AdapterTestCase):
     def test_adapter_resumes_twice_through_host_memory(self):
         self.assert_resumes_twice()
 
-    def test_bfloat16_adapter_resumes_twice_if_the_program_keeps_its_dtype(self):
+    def test_bfloat16_adapter_keeps_its_dtype(self):
+        self.assert_resumes_twice(model="bfloat16-lora")
+
+    @full_only
+    def test_float16_adapter_keeps_its_dtype(self):
+        # Adam's epsilon underflows in float16.
+        case = {"model": "float16-lora", "ranks": 1, "arguments": {"optim": "sgd"}}
+        self.assert_undisturbed(self.launch("--max-restarts 2", faults=TWO_KILLS, **case), **case)
+
+    @full_only
+    def test_program_that_keeps_the_dtype_itself(self):
         self.assert_resumes_twice("keeps-dtype", model="bfloat16-lora")
 
     @full_only
@@ -74,13 +84,14 @@ class AdapterTests(AdapterTestCase):
 
     def test_own_adagrad_trains_like_that_of_trainer(self):
         own = self.assert_widened_adapter_keeps_training("own-adagrad")
-        case = {"model": "bfloat16-lora", "arguments": {"optim": "adagrad"}, "faults": TWO_KILLS}
+        case = {"model": "lora", "features": ["narrow-after-restart"], "arguments": {"optim": "adagrad"}}
+        case["faults"] = TWO_KILLS
         self.assertEqual(own.models, self.launch("--max-restarts 2", directory=self.create_temp_dir(), **case).models)
 
     def test_own_optimizer_keeps_training_after_a_failed_load(self):
-        features = ["lora-plus", "reads-model", "searches", "discards-torn"]
+        features = ["lora-plus", "narrow-after-restart", "reads-model", "searches", "discards-torn"]
         faults = [["optimizer.pt", 10, 0, "SIGKILL"]]
-        result = self.launch("--max-restarts 1", model="bfloat16-lora", features=features, faults=faults)
+        result = self.launch("--max-restarts 1", model="lora", features=features, faults=faults)
         self.assertEqual(result.status, 0, result.console)
         self.assertNotEqual(self.read_digest("saved", 15), self.read_digest("saved", 20))
 
@@ -100,6 +111,7 @@ class AdapterTests(AdapterTestCase):
         copy = shutil.copytree(self.directory, self.create_temp_dir() / "copy")
         result = self.launch(**case)
         self.assertEqual((result.status, result.steps), (0, list_steps(11, 22)), result.console)
+        case["features"].append("keeps-dtype")
         self.assertEqual(result.models, self.launch(directory=copy, has_option=False, **case).models)
 
     def test_adapter_of_transformers_gets_a_warning(self):
@@ -120,8 +132,8 @@ class OlderAdapterTests(AdapterTestCase):
     def test_adapter_resumes_twice_through_host_memory(self):
         self.assert_resumes_twice()
 
-    def test_bfloat16_adapter_resumes_twice_if_the_program_keeps_its_dtype(self):
-        self.assert_resumes_twice("keeps-dtype", model="bfloat16-lora")
+    def test_bfloat16_adapter_keeps_its_dtype(self):
+        self.assert_resumes_twice(model="bfloat16-lora")
 
     def test_own_adagrad_keeps_training(self):
         self.assert_widened_adapter_keeps_training("own-adagrad")
@@ -134,11 +146,9 @@ class OlderAdapterTests(AdapterTestCase):
         self.crash(**case)
         self.assert_refused("did not restore the weights", **case)
 
-    def test_second_adapter_needs_an_upgrade(self):
-        case = {"model": "lora", "features": ["second-adapter"]}
-        self.crash(**case)
-        self.assertNotIn("start over", self.assert_refused("upgrade transformers", **case))
+    def test_default_adapter_is_loaded_beside_a_second_one(self):
+        self.assert_resumes_twice("second-adapter")
 
-        self.python = str(TRL.directory / "bin/python")
-        result = self.launch(**case)
-        self.assertEqual((result.status, result.steps), (0, list_steps(11, 22)), result.console)
+        self.directory = self.create_temp_dir()
+        case = {"model": "lora", "features": ["second-adapter", "searches"]}
+        self.assert_undisturbed(self.launch("--max-restarts 2", has_option=False, faults=TWO_KILLS, **case), **case)

@@ -1,10 +1,18 @@
-"""Four ranks on two hosts resume after a spare has replaced a lost host. The hosts share a directory and loopback."""
+"""Jobs on two hosts resume, also after a spare has replaced a lost host. The hosts share a directory and loopback."""
 
 import json
 
 from tests.loopback.agents import TOKEN, is_stopped, kill_all, start_ticks
 from tests.loopback.process import LOOPBACK, ProcessTestCase, until
-from tests.real.resume.cases import PROGRAMS, Result, ResumeTestCase, list_steps, take_numbers
+from tests.real.resume.cases import (
+    PROGRAMS,
+    OwnChoiceTestCase,
+    Result,
+    ResumeTestCase,
+    kill_after,
+    list_steps,
+    take_numbers,
+)
 from tests.real.torch.cases import LONG
 from tests.support.full import full_only
 from tests.support.ports import free_port
@@ -85,3 +93,39 @@ class SpareTests(ResumeTestCase):
         self.lose(first)
         self.assert_resumed(second, spare)
         self.assertIn("this host runs ranks 0-1", spare.err)
+
+
+class TwoHostTests(OwnChoiceTestCase):
+    """Each host has one rank, and neither has the option."""
+
+    def run_hosts(self, first_variables, second_variables, **case):
+        world = ("--nnodes=2", f"--rdzv-endpoint={LOOPBACK}:{free_port()}", "--max-restarts=3", "--restart-backoff=0")
+        environ = self.environ | TOKEN_ENVIRON | {"CASE": json.dumps(case), "HOME": str(self.directory)}
+        words = ("launch", *world, "--no-python", *self.program(PROGRAMS / self.script))
+
+        first = self.command(*words, environ=environ | first_variables | {"FLODL_HOST_NAME": "a"}, cwd=self.directory)
+        first.wait_for_log("with rank 0")
+        second = self.command(*words, environ=environ | second_variables | {"FLODL_HOST_NAME": "b"}, cwd=self.directory)
+        statuses = {host.wait(LONG) for host in (first, second)}
+
+        steps = take_numbers(self.directory / "steps")
+        models = [path.read_text() for path in self.directory.glob("model-*")]
+        (status,) = statuses
+        return Result(status, steps, [], models, first.err + second.err, first.cause if status else "")
+
+    def test_hosts_in_different_slurm_jobs_agree_that_the_training_has_finished(self):
+        self.requeue(0)
+        self.launch(ranks=2, faults=[["trained", 0, 0, "exit"]])
+        result = self.run_hosts({"SLURM_JOB_ID": "7", "SLURM_RESTART_COUNT": "1"}, {"SLURM_JOB_ID": "8"})
+        self.assertEqual(result.steps, [], result.console)
+        self.assert_undisturbed(result, ranks=2)
+
+    def test_refusal_ends_the_job_on_both(self):
+        result = self.run_hosts({}, {}, features=["stream"], faults=kill_after(7))
+        self.assertEqual((result.status, result.steps), (1, list_steps(1, 7)), result.console)
+        self.assertIn("not restarting", result.cause)
+
+    def test_no_trainer_is_wrapped_if_one_host_has_no_probe(self):
+        result = self.run_hosts({}, {"FLODL_TW_NO_PROBE": "1"}, faults=[["trained", 0, 0, "exit"]])
+        self.assertEqual(result.status, 0, result.console)
+        self.assertEqual([path.read_text() for path in self.directory.glob("wrapped-*")], ["False"] * 2)

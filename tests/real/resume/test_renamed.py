@@ -6,7 +6,7 @@ import os
 import subprocess
 
 from tests.real.frameworks.cases import ENVIRON
-from tests.real.resume.cases import PROGRAMS, ResumeTestCase, list_steps
+from tests.real.resume.cases import PROGRAMS, ResumeTestCase, kill_after, list_steps
 from tests.real.torch.cases import LONG
 from tests.support.full import full_only
 from tools import torch_env
@@ -33,7 +33,32 @@ class ExpertsTests(ResumeTestCase):
             self.crash(**case)
             result = self.launch(**case)
             self.assert_undisturbed(result, **case)
-            self.assertEqual("loaded the renamed tensors" in result.console, "model-init" in features)
+            self.assertEqual("loaded the renamed tensors" in result.console, features == ["model-init"])
+
+    def test_script_that_resumes_by_itself_without_the_option(self):
+        case = {"model": "experts", "features": ["searches"]}
+        self.launch("--max-restarts 1", has_option=False, faults=kill_after(7, 13), **case)
+        result = self.launch(has_option=False, **case)
+        self.assertEqual(result.steps, list_steps(11, 22), result.console)
+        self.assert_undisturbed(result, model="experts")
+
+    def test_best_model_is_loaded_whole(self):
+        best = {"load_best_model_at_end": True, "eval_strategy": "steps", "eval_steps": 5, "max_steps": 15}
+        result = self.launch(model="experts", features=["reads-model"], arguments=best)
+        state = json.loads((self.directory / "out/checkpoint-15/trainer_state.json").read_text())
+        self.assertLess(state["best_global_step"], 15)
+        self.assertEqual(result.models, [(self.directory / f"saved-{state['best_global_step']}-0").read_text()])
+
+    @full_only
+    def test_failed_conversion_without_the_option_ends_only_the_job_that_wrote_the_checkpoint(self):
+        case = {"model": "experts", "features": ["searches"], "broken_ranks": [0], "has_option": False}
+        refused = self.launch("--max-restarts 3", faults=kill_after(7), **case)
+        self.assertEqual(refused.steps, list_steps(1, 7), refused.console)
+        self.assertIn("not restarting", refused.cause)
+
+        result = self.launch(**case)
+        self.assertEqual(result.status, 0, result.console)
+        self.assertIn("raised ImportError", *result.warnings)
 
     def test_adopted_checkpoint(self):
         self.crash(model="experts", has_option=False)
@@ -91,12 +116,18 @@ class PretrainedTests(ResumeTestCase):
         # Only the download gets the machine's settings for proxies and certificates.
         subprocess.run([self.python, "-c", DOWNLOAD, name], env=os.environ | MODEL_CACHE, check=True, timeout=1800)
         case = {"model": name, "arguments": {"max_steps": 4, "save_steps": 2, "learning_rate": 1e-4}}
-        result = self.launch("--max-restarts 1", faults=[["step", 3, 0, "SIGKILL"]], **case)
-        self.assertEqual(result.steps, [1, 2, 3, 3, 4], result.console)
-        self.assert_undisturbed(result, **case)
+        for has_option, features in ((True, []), (False, ["searches"])):
+            self.directory = self.create_temp_dir()
+            faults = kill_after(3)
+            result = self.launch("--max-restarts 1", has_option=has_option, features=features, faults=faults, **case)
+            self.assertEqual(result.steps, [1, 2, 3, 3, 4], result.console)
+            self.assert_undisturbed(result, **case)
 
     def test_bert(self):
         self.assert_survives_a_kill("google-bert/bert-base-uncased")
+
+    def test_vit(self):
+        self.assert_survives_a_kill("google/vit-base-patch16-224")
 
     def test_distilgpt2(self):
         self.assert_survives_a_kill("distilbert/distilgpt2")

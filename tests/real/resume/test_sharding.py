@@ -42,8 +42,22 @@ class ShardingTests(ResumeTestCase):
         self.assertEqual(resumed.steps, list_steps(14, 22), resumed.console)
         self.assert_undisturbed(resumed, **case)
 
+    def assert_script_resumes_by_itself(self, arguments):
+        """Check renamed weights, a later epoch and a finished training, without the option."""
+        case = {"model": "experts", "features": ["gpus", "searches"], "arguments": arguments | {"use_cpu": False}}
+        faults = [["step", 13, 0, "SIGKILL"], ["trained", 0, 0, "SIGKILL"]]
+        result = self.launch("--max-restarts 2", has_option=False, faults=faults, **case)
+        self.assertEqual(result.steps, list_steps(1, 13) + list_steps(11, 22), result.console)
+        self.assert_undisturbed(result, **case)
+
+    def test_zero_2_without_the_option(self):
+        self.assert_script_resumes_by_itself(configure_zero(2))
+
+    def test_fsdp_without_the_option(self):
+        self.assert_script_resumes_by_itself(configure_fsdp("SHARDED_STATE_DICT"))
+
     def test_zero_2(self):
-        self.assert_survives_a_kill_and_a_stop(configure_zero(2), "global_step13/*rank_1_*")
+        self.assert_survives_a_kill_and_a_stop(configure_zero(2) | {"save_total_limit": 1}, "global_step13/*rank_1_*")
 
     def test_zero_3(self):
         self.assert_survives_a_kill_and_a_stop(configure_zero(3), "global_step13/*rank_1_*model_states.pt")
@@ -52,7 +66,9 @@ class ShardingTests(ResumeTestCase):
         self.assert_survives_a_kill_and_a_stop(configure_fsdp("FULL_STATE_DICT"), "pytorch_model_fsdp.bin")
 
     def test_fsdp_with_a_file_for_each_rank(self):
-        self.assert_survives_a_kill_and_a_stop(configure_fsdp("SHARDED_STATE_DICT"), "optimizer_0/__1_0.distcp")
+        self.assert_survives_a_kill_and_a_stop(
+            configure_fsdp("SHARDED_STATE_DICT") | {"save_total_limit": 1}, "optimizer_0/__1_0.distcp"
+        )
 
 
 class Fsdp1Tests(ResumeTestCase):

@@ -104,9 +104,8 @@ def write_lines(path, rows):
 def create_inputs(directory: Path, python, environ):
     """Write the model, and the same data in the format of each tool. ``python`` is the interpreter's command."""
     subprocess.run([*python, "-c", MODEL], cwd=directory, env=environ, check=True, capture_output=True, timeout=600)
-    pairs = [(" ".join(str(number)), " ".join(str(number**3))) for number in range(300)]
-    write_lines(directory / "data" / "train.jsonl", [{"text": answer} for _, answer in pairs[:99]])
-    # LLaMA-Factory stays in its first epoch, because its accelerate resumes a later one in the wrong order.
+    pairs = [(" ".join(str(number)), " ".join(str(number**3))) for number in range(99)]
+    write_lines(directory / "data" / "train.jsonl", [{"text": answer} for _, answer in pairs])
     rows = [{"instruction": question, "input": "", "output": answer} for question, answer in pairs]
     write_lines(directory / "chat.jsonl", rows)
     (directory / "dataset_info.json").write_text(json.dumps({"cubes": {"file_name": "chat.jsonl"}}))

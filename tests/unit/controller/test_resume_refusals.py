@@ -1,9 +1,13 @@
-"""The controller's part of ``--auto-resume``: which refusals end a run, and the ID that its rounds share."""
+"""The controller's part of resuming a Trainer: which refusals end a run, and the ID that its rounds share."""
 
 from dataclasses import replace
 
 from flodl_tw.agent.rank_site.flodl_resume.choice import FinishedError
-from flodl_tw.agent.rank_site.flodl_resume.record import CannotResumeError, PermanentCannotResumeError
+from flodl_tw.agent.rank_site.flodl_resume.record import (
+    CannotResumeError,
+    FatalCannotResumeError,
+    PermanentCannotResumeError,
+)
 from flodl_tw.core.wire.assignment import parse_assignment
 from flodl_tw.core.wire.rank_errors import HANDLED, LOGGED
 from flodl_tw.testing import ClockedController, make_hello
@@ -30,7 +34,7 @@ class RefusalTests(InMemoryTestCase):
         return has_ended
 
     def test_refusal_in_the_first_round_ends_the_run_despite_a_spare(self):
-        for error in (REFUSAL, describe(FinishedError)):
+        for error in (REFUSAL, describe(FinishedError), describe(FatalCannotResumeError)):
             self.assertTrue(self.is_final(Cluster("abs"), error), error)
 
     def test_other_errors_restart(self):
@@ -46,8 +50,8 @@ class RefusalTests(InMemoryTestCase):
     def test_rank_that_survived_its_refusal_and_failed_later_restarts(self):
         self.assertFalse(self.is_final(Cluster(), describe(PermanentCannotResumeError, HANDLED), 3))
 
-    def test_later_round_restarts(self):
-        self.assertFalse(self.is_final(Cluster().play("crash:b")))
+    def test_refusal_in_a_later_round_ends_the_run_too(self):
+        self.assertTrue(self.is_final(Cluster().play("crash:b")))
 
     def test_world_that_can_grow_restarts(self):
         self.assertFalse(self.is_final(Cluster(max_ranks=3)))

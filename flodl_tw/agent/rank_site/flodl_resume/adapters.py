@@ -1,10 +1,11 @@
 """Corrects Trainer's load of a PEFT adapter, and recognizes the adapters that it does not load.
 
-Trainer leaves the device to PEFT, so every rank would read the file onto GPU 0.
+If a checkpoint has several adapters, Trainer skips the default one before transformers 5.23. It also leaves the device
+to PEFT, so every rank would read the file onto GPU 0.
 
-PEFT also widens a bfloat16 adapter to float32. The dtype is left to PEFT, because a program may rely on it, and neither
-the model nor the file shows in which dtype the adapter was trained. Only the two side effects are corrected: PEFT
-rounds the saved values before it widens them, and version 0.22 replaces the parameters that an optimizer may hold.
+PEFT widens a bfloat16 or float16 adapter to float32. That is turned off if the model has the saved dtypes. Otherwise,
+the adapter was widened before it was saved, and two side effects are corrected: PEFT rounds the saved values before it
+widens them, and version 0.22 replaces the parameters that an optimizer may hold.
 """
 
 from __future__ import annotations
@@ -18,57 +19,111 @@ from functools import partial
 from typing import Any
 
 from .optimizers import follow_parameters
-from .versions import is_trainer_before
 from .wrapping import wrap_method
 
 LOAD_METHOD = "_load_from_checkpoint"
 CONFIG_NAME = "adapter_config.json"
-LOADS_ALL_ADAPTERS_SINCE = (5, 27)
-"""The earliest version of transformers that is known to do so. 5.19 does not."""
+WEIGHTS_NAME = "adapter_model.safetensors"
+DEFAULT_ADAPTER = "default"
+"""PEFT saves this one in the checkpoint's own directory, and each other one in a subdirectory."""
+DTYPE_NAMES = {"F32": "torch.float32", "F16": "torch.float16", "BF16": "torch.bfloat16"}
+
+
+def load_all(trainer: Any) -> AbstractContextManager[None]:
+    """Return a context in which Trainer also loads the default adapter of a checkpoint that has several."""
+    return _wrap_load(trainer, _load_all_adapters)
 
 
 def correct_load(trainer: Any) -> AbstractContextManager[None]:
     """Return a context in which Trainer loads a checkpoint's adapters exactly, and through host memory."""
-    if _is_sharded(trainer) or not hasattr(trainer, LOAD_METHOD):
-        return nullcontext()
-    # With model_init, the model does not exist until this method is called.
-    return wrap_method(trainer, LOAD_METHOD, partial(_load_checkpoint, trainer))
+    return _wrap_load(trainer, _load_checkpoint)
 
 
-def _load_checkpoint(trainer: Any, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _wrap_load(trainer: Any, wrapper: Callable[..., Any]) -> AbstractContextManager[None]:
+    def load_adapters(load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        # With model_init, the model does not exist until now.
+        if not _is_peft_model(trainer.model):
+            return load(*args, **kwargs)
+        return wrapper(trainer, partial(load, *args, **kwargs))
+
+    return nullcontext() if is_sharded(trainer) else wrap_method(trainer, LOAD_METHOD, load_adapters)
+
+
+def _load_all_adapters(trainer: Any, load_checkpoint: Callable[[], Any]) -> Any:
     model = trainer.model
-    if not _is_peft_model(model):
+    paths: list[str] = []
+
+    def record(load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        paths.extend(os.path.normpath(each) for each in args[:1])
         return load(*args, **kwargs)
 
-    load_exactly = partial(_load_exactly, model)
-    with follow_parameters(trainer, model), wrap_method(model, "load_adapter", load_exactly):
-        return load(*args, **kwargs)
+    with wrap_method(model, "load_adapter", record):
+        result = load_checkpoint()
+
+    parents = {os.path.dirname(path) for path in paths} - set(paths)
+    skipped = [path for path in parents if os.path.exists(os.path.join(path, CONFIG_NAME))]
+    if len(skipped) == 1 and DEFAULT_ADAPTER in model.peft_config and not _has_own_load(trainer):
+        is_trainable = DEFAULT_ADAPTER in model.active_adapters
+        with follow_parameters(trainer, model):
+            _load_exactly(trainer, model.load_adapter, skipped[0], DEFAULT_ADAPTER, is_trainable=is_trainable)
+    return result
 
 
-def _load_exactly(model: Any, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    before = _read_dtypes(model)
-    result = _load_adapter(load, *args, **kwargs)
-    after = _read_dtypes(model)
+def _load_checkpoint(trainer: Any, load_checkpoint: Callable[[], Any]) -> Any:
+    model = trainer.model
+    with follow_parameters(trainer, model), wrap_method(model, "load_adapter", partial(_load_exactly, trainer)):
+        return load_checkpoint()
+
+
+def _load_exactly(trainer: Any, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    if _has_saved_dtypes(trainer, *args):
+        return _load_adapter(load, {"autocast_adapter_dtype": False}, *args, **kwargs)
+
+    before = _read_dtypes(trainer.model)
+    result = _load_adapter(load, {}, *args, **kwargs)
+    after = _read_dtypes(trainer.model)
 
     if any(before[name] != after[name] for name in before.keys() & after.keys()):
         # The first call has rounded the saved values to the old dtype.
-        return _load_adapter(load, *args, **kwargs)
+        return _load_adapter(load, {}, *args, **kwargs)
     return result
+
+
+def _has_saved_dtypes(trainer: Any, path: Any = "", name: Any = None, *rest: Any) -> bool:
+    """Return whether the model has this adapter in the dtypes of its file, and can train it in those."""
+    file = os.path.join(path, WEIGHTS_NAME)
+    if not os.path.isfile(file) or name not in trainer.model.peft_config:
+        return False
+
+    from safetensors import safe_open
+
+    with safe_open(file, "pt") as tensors:
+        saved = {key: DTYPE_NAMES.get(tensors.get_slice(key).get_dtype()) for key in tensors.keys()}  # noqa: SIM118
+    # The saved names lack the adapter's.
+    pairs = ((key.replace(f".{name}", ""), str(dtype)) for key, dtype in _read_dtypes(trainer.model).items())
+    own = {key: dtype for key, dtype in pairs if key in saved}
+
+    # The gradient scaler refuses float16 parameters.
+    needs_widening = trainer.args.fp16 and DTYPE_NAMES["F16"] in own.values()
+    return bool(own) and own.items() <= saved.items() and not needs_widening
 
 
 def _read_dtypes(model: Any) -> dict[str, Any]:
     return {name: parameter.dtype for name, parameter in model.named_parameters()}
 
 
-def _load_adapter(load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    if _may_accept(load, "torch_device"):
+def _load_adapter(load: Callable[..., Any], defaults: dict[str, Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call ``load`` with those of these defaults that it accepts, and that the program has not set."""
+    accepted = {name: value for name, value in {"torch_device": "cpu", **defaults}.items() if _may_accept(load, name)}
+    while True:
         try:
-            return load(*args, **{"torch_device": "cpu", **kwargs})
+            return load(*args, **{**accepted, **kwargs})
         except TypeError as error:
-            # A wrapper of this method may pass that argument too. Python's message then names it.
-            if "'torch_device'" not in str(error):
+            # A wrapper of this method may pass such an argument too. Python's message then names it.
+            repeated = next((name for name in accepted if repr(name) in str(error)), None)
+            if repeated is None:
                 raise
-    return load(*args, **kwargs)
+            del accepted[repeated]
 
 
 def _may_accept(function: Callable[..., Any], name: str) -> bool:
@@ -91,26 +146,9 @@ def describe_risk(trainer: Any) -> str | None:
     else:
         return None
 
-    if _is_sharded(trainer) or _has_own_load(trainer):
+    if is_sharded(trainer) or _has_own_load(trainer):
         return None
     return f"this job may be unable to resume, because Trainer loads an adapter only into a PeftModel; {remedy}"
-
-
-def describe_skipped_adapter(path: str) -> str | None:
-    """Return the cause and the remedy if this Trainer loads only the adapters in the checkpoint's subdirectories."""
-    if not is_trainer_before(LOADS_ALL_ADAPTERS_SINCE) or not _has_adapter(path):
-        return None
-    if not any(_has_adapter(os.path.join(path, name)) for name in os.listdir(path)):
-        return None
-    major, minor = LOADS_ALL_ADAPTERS_SINCE
-    return (
-        "It has a second adapter, which older versions of Trainer load instead of the trained one; "
-        f"upgrade transformers to {major}.{minor} or later, and run the job again"
-    )
-
-
-def _has_adapter(directory: str) -> bool:
-    return os.path.exists(os.path.join(directory, CONFIG_NAME))
 
 
 def _is_peft_model(model: Any) -> bool:
@@ -118,11 +156,12 @@ def _is_peft_model(model: Any) -> bool:
     return isinstance(model, peft_class)
 
 
-def _is_sharded(trainer: Any) -> bool:
+def is_sharded(trainer: Any) -> bool:
     """Return whether DeepSpeed or FSDP loads the weights, from files of its own."""
     return bool(trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled)
 
 
 def _has_own_load(trainer: Any) -> bool:
     """Return whether a subclass or a patch has replaced Trainer's load."""
-    return getattr(getattr(trainer, LOAD_METHOD, None), "__module__", None) != "transformers.trainer"
+    load: Any = getattr(trainer, LOAD_METHOD, None)
+    return getattr(inspect.unwrap(load), "__module__", None) != "transformers.trainer"

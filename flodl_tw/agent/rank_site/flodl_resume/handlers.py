@@ -17,6 +17,8 @@ from typing import Any
 MAX_WAIT_SECS = 20.0
 """The maximum time that a rank waits, after a save, for the signaled ranks to exit."""
 POLL_SECS = 0.02
+WORKER_WATCHER = "torch.utils.data._utils.signal_handling"
+"""The module of the SIGCHLD handler that raises an error if a DataLoader's worker has died."""
 _DEFAULTS: dict[int, Any] = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
 
 
@@ -64,6 +66,9 @@ class StopHandlers:
 
     def __call__(self, number: int, frame: object) -> None:
         self.received = self.received or int(number)
+        # The signal may have killed the DataLoader's workers too. The step has its batches, and can do without them.
+        if getattr(signal.getsignal(signal.SIGCHLD), "__module__", None) == WORKER_WATCHER:
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
 
 def _restore_defaults() -> None:

@@ -14,7 +14,7 @@ from typing import Any
 from .checkpoints import get_path, list_steps, read_state_time
 from .choice import Survey, list_complete
 from .record import Origin, Record
-from .settings import describe_changes
+from .settings import GLOBAL_BATCH, describe_changes
 
 PARTIAL_LOADS = ("ignore_data_skip", "resume_only_model", "jagged_restart_steps")
 """The settings with which another checkpoint would change the result.
@@ -70,11 +70,13 @@ def _find_latest(survey: Survey, record: Record) -> int:
     return max((step for step in complete if not survey.views[0][step].is_final), default=0)
 
 
-def describe_changed_training(survey: Survey) -> str | None:
+def describe_changed_training(survey: Survey, *, is_own: bool) -> str | None:
     """Return a warning about the changes for which a program that names no checkpoint would be refused."""
     if survey.record is None:
         return None
-    changes = describe_changes(survey.record.settings, survey.settings)
+    # Continuation reports another global batch size in the job's own checkpoint.
+    settings = {name: value for name, value in survey.settings.items() if not (is_own and name == GLOBAL_BATCH)}
+    changes = describe_changes(survey.record.settings, settings)
     if not changes:
         return None
     return (

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
@@ -23,6 +24,19 @@ class CannotResumeError(RuntimeError):
 
 class PermanentCannotResumeError(CannotResumeError):
     """A world of the same size would refuse again. The controller recognizes this class by its name."""
+
+
+class FatalCannotResumeError(BaseException):
+    """A permanent refusal that ``except Exception`` does not catch. The controller recognizes it by its name too.
+
+    It comes after Trainer has loaded a sound checkpoint. A program's handler would take that one for damaged and delete
+    it, or start over with its weights.
+    """
+
+
+def format_override(directory: str) -> str:
+    """Return the end of a sentence that offers the override."""
+    return "run: touch " + shlex.quote(os.path.join(directory, OVERRIDE_NAME))
 
 
 @dataclass
@@ -43,6 +57,8 @@ class Save:
     """Whether the override has accepted another ``max_steps`` or ``num_train_epochs`` since it was written."""
     batch_size: int | None = None
     """The batch size per rank that the program asked for. Trainer may have kept that of a named checkpoint."""
+    is_extra: bool = False
+    """Whether only a stop has caused it, so that an undisturbed run would not have it."""
 
 
 @dataclass

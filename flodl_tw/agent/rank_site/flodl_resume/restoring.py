@@ -8,19 +8,23 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
 from safetensors import safe_open
 from transformers import PreTrainedModel
 
+from .adapters import is_sharded
 from .console import announce
 from .conversion import COMPILED_PREFIX, Conversion, plan_conversions
-from .peers import Peers
-from .record import CannotResumeError, PermanentCannotResumeError
+from .record import CannotResumeError, FatalCannotResumeError, PermanentCannotResumeError
+from .wrapping import wrap_method
 
-WEIGHTS_NAME = "model.safetensors"
+WEIGHTS_NAMES = ("model.safetensors", "pytorch_model.bin")
+"""In Trainer's order of preference. transformers 4 writes the second one without ``save_safetensors``."""
+REMEDY = "Try another version of flodl-tw or transformers, or start over in a new output_dir"
 MODEL_PARTS = 128
 """A tensor that exceeds one such part of the model is divided. A small model's embedding can hold most of its weights.
 
@@ -42,49 +46,75 @@ class LoadWatcher:
 
 
 class Restorer:
-    """Watches Trainer's load, and then completes it. A subclass that loads weights of its own skips nothing."""
+    """Completes Trainer's load from ``path``. A subclass that loads weights of its own skips nothing."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, path: str) -> None:
         self._trainer = trainer
-        # These load files of their own, which have the model's names.
-        self._is_sharded = trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled
-        self._watcher = LoadWatcher()
-        self._hook = None
-        model = _unwrap(trainer.model)
-        if trainer.model_init is not None:
-            # Trainer loads into a model that does not exist yet.
-            self._watcher.has_skipped = True
-        elif isinstance(model, PreTrainedModel) and not self._is_sharded:
-            self._hook = model.register_load_state_dict_post_hook(self._watcher)
+        self._path = path
+        self._failure: Exception | None = None
 
-    def stop_watching(self) -> None:
-        if self._hook is not None:
-            self._hook.remove()
+    def watch(self, method: str) -> AbstractContextManager[None]:
+        return wrap_method(self._trainer, method, self.load)
 
-    def restore(self, path: str, peers: Peers) -> None:
-        """Load the skipped weights. If that fails on any rank, raise CannotResumeError on all."""
-        self.stop_watching()
-        if self._is_sharded:
-            return
-        count = 0
-        failure = None
-        is_permanent = False
+    def load(self, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call one of Trainer's loads, and load the skipped weights. A ``check`` method reports a failure."""
+        model = _unwrap(self._trainer.model)
+        # DeepSpeed and FSDP load files of their own, which have the model's names.
+        if is_sharded(self._trainer) or not isinstance(model, PreTrainedModel):
+            return load(*args, **kwargs)
+
+        watcher = LoadWatcher()
+        with model.register_load_state_dict_post_hook(watcher):
+            result = load(*args, **kwargs)
+
         try:
-            if self._watcher.has_skipped:
-                count = load_renamed(self._trainer.model, path)
+            count = load_renamed(self._trainer.model, self._path) if watcher.has_skipped else 0
         except Exception as error:
-            failure = repr(error)
-            is_permanent = not isinstance(error, (OSError, MemoryError))
-        results = peers.gather((failure, is_permanent))
+            # The traceback would keep the converted tensors in memory.
+            self._failure = error.with_traceback(None)
+            return result
+        if count:
+            announce(self._trainer.args, f"loaded the renamed tensors that Trainer had skipped ({count:,})")
+        return result
+
+    def check_together(self, gather: Callable[[Any], list[Any]]) -> None:
+        """Raise CannotResumeError on all ranks if the load has failed on any."""
+        if is_sharded(self._trainer):
+            return
+        results = gather((self._failure and repr(self._failure), self._is_permanent))
         failures = [text for text, _ in results if text]
         if failures:
             kind = PermanentCannotResumeError if all(each for _, each in results) else CannotResumeError
-            raise kind(
-                f"Trainer skipped renamed weights in {path}, and loading them raised {failures[0]}. "
-                "Try another version of flodl-tw or transformers, or start over in a new output_dir"
-            )
-        if count:
-            announce(self._trainer.args, f"loaded the renamed tensors that Trainer had skipped ({count:,})")
+            raise kind(f"{self._describe(failures[0])}. {REMEDY}")
+
+    def check_alone(self, *, is_own: bool) -> None:
+        """Raise an error if the load has failed on this rank, unless the names may differ on purpose."""
+        if self._failure is None:
+            return
+        problem = self._describe(repr(self._failure))
+        if not self._is_permanent:
+            raise CannotResumeError(problem)
+        if is_own:
+            raise FatalCannotResumeError(f"{problem}. {REMEDY}")
+        # The model may have another head than the checkpoint, and rules for renaming that this module does not know.
+        announce(self._trainer.args, f"warning: {problem}")
+
+    @property
+    def _is_permanent(self) -> bool:
+        return self._failure is not None and not isinstance(self._failure, (OSError, MemoryError))
+
+    def _describe(self, failure: str) -> str:
+        return f"Trainer skipped renamed weights in {self._path}, and loading them raised {failure}"
+
+
+def load_best_model(trainer: Any, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Wrap ``Trainer._load_best_model``. This makes no collective, because only some ranks may get here."""
+    restorer = Restorer(trainer, trainer.state.best_model_checkpoint)
+    result = restorer.load(load, *args, **kwargs)
+    # Rank 0 may have returned from ``train``, and removed the checkpoints.
+    if trainer.args.should_save or os.path.exists(trainer.state.best_model_checkpoint):
+        restorer.check_alone(is_own=True)
+    return result
 
 
 def _unwrap(model: Any) -> Any:
@@ -120,14 +150,14 @@ def load_renamed(wrapper: Any, path: str) -> int:
 
 def _list_tensors(path: str) -> dict[str, str]:
     """Return the file of each tensor. An adapter's checkpoint has none of these files."""
-    single = os.path.join(path, WEIGHTS_NAME)
-    if os.path.exists(single):
-        with safe_open(single, "pt") as tensors:
-            return dict.fromkeys(tensors.keys(), single)
-    index = f"{single}.index.json"
-    if os.path.exists(index):
-        with open(index, encoding="utf-8") as file:
-            return {name: os.path.join(path, shard) for name, shard in json.load(file)["weight_map"].items()}
+    for name in WEIGHTS_NAMES:
+        single = os.path.join(path, name)
+        if os.path.exists(single):
+            return dict.fromkeys(_read_file(single), single)
+        index = f"{single}.index.json"
+        if os.path.exists(index):
+            with open(index, encoding="utf-8") as file:
+                return {name: os.path.join(path, shard) for name, shard in json.load(file)["weight_map"].items()}
     return {}
 
 
@@ -135,9 +165,17 @@ def _read(names: Iterable[str], files: dict[str, str]) -> dict[str, Any]:
     """Map tensors into memory. The pages that are read stay resident until all of these tensors are freed."""
     values = {}
     for path in {files[name] for name in names}:
-        with safe_open(path, "pt") as tensors:
-            values.update({name: tensors.get_tensor(name) for name in names if files[name] == path})
+        values.update(_read_file(path, [name for name in names if files[name] == path]))
     return values
+
+
+def _read_file(path: str, names: list[str] | None = None) -> dict[str, Any]:
+    """Return these tensors of a file. Without ``names``, return all of its names, perhaps without their tensors."""
+    if path.endswith(".bin"):
+        values = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
+        return {name: values[name] for name in names or values}
+    with safe_open(path, "pt") as tensors:
+        return {name: tensors.get_tensor(name) for name in names} if names else dict.fromkeys(tensors.keys())
 
 
 def _list_parts(target: Any, max_values: int) -> list[Any]:

@@ -1,45 +1,67 @@
-"""Keeps Trainer from deleting the checkpoint that it has just written, in favor of a torn one with a higher step.
+"""Steers Trainer's deletion of the checkpoints beyond ``save_total_limit``, by changing the list from which it deletes.
 
-Trainer keeps the highest steps instead of the newest checkpoints up to transformers 4.51. Later versions do so where
-directories have equal times, as on a mounted bucket.
+Trainer deletes from the start of that list. It sorts by time, except up to transformers 4.51 and where directories have
+equal times, as on a mounted bucket. There it sorts by step, and so can delete the checkpoint that it has just written.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+import os
+import sys
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, NamedTuple
 
-from .checkpoints import list_steps
+from .wrapping import wrap_method
 
 
-class SaveLimit:
-    """The ``save_total_limit`` of ``args``. ``complete`` has the steps of the complete checkpoints before training."""
+class Plan(NamedTuple):
+    """The steps of the checkpoints that get special treatment at one save."""
 
-    def __init__(self, args: Any, directory: str, complete: Iterable[int]) -> None:
-        self._args = args
-        self._directory = directory
-        self._complete = set(complete)
-        self._original: int | None = None
-        """The program's value, while it is raised."""
+    spared: Collection[int] = ()
+    """These are kept, and do not count toward the limit."""
+    expendable: Collection[int] = ()
+    """These are deleted before any other."""
 
-    def raise_for(self, step: int, *, is_stopping: bool) -> None:
-        """Raise the limit for the save at this step, if that is needed."""
-        self.restore()
-        limit = self._args.save_total_limit
-        later = {each for each in list_steps(self._directory) if each > step}
-        if limit is None or limit <= 0 or not later:
-            return
-        # Whatever the limit, Trainer means to keep the latest checkpoint and the best one.
-        minimum = 1 if self._args.metric_for_best_model is None else 2
-        incomplete = later - self._complete
-        raised = max(limit, minimum) + len(incomplete) if incomplete else limit
-        if is_stopping:
-            # This save is reported to the user, so it must also outlast the checkpoints that a rewind has abandoned.
-            raised = max(raised, minimum + len(later))
-        self._original = limit
-        self._args.save_total_limit = raised
 
-    def restore(self) -> None:
-        if self._original is not None:
-            self._args.save_total_limit = self._original
-            self._original = None
+def wrap_rotation(trainer: Any, wrapper: Callable[..., Any]) -> AbstractContextManager[None]:
+    # transformers 5.2 has turned the methods into functions.
+    if hasattr(trainer, "_rotate_checkpoints"):
+        return wrap_method(trainer, "_rotate_checkpoints", wrapper)
+    return wrap_method(sys.modules["transformers.trainer"], "rotate_checkpoints", wrapper)
+
+
+def _wrap_listing(trainer: Any, wrapper: Callable[..., Any]) -> AbstractContextManager[None]:
+    if hasattr(trainer, "_sorted_checkpoints"):
+        return wrap_method(trainer, "_sorted_checkpoints", wrapper)
+    return wrap_method(sys.modules["transformers.trainer_utils"], "sort_checkpoints", wrapper)
+
+
+def steer_rotation(trainer: Any, make_plan: Callable[[], Plan | None]) -> AbstractContextManager[None]:
+    """Return a context in which each save follows a new plan. Without a plan, Trainer is left alone."""
+
+    def rotate(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        plan = make_plan()
+        if plan is None:
+            return original(*args, **kwargs)
+        with _wrap_listing(trainer, partial(_list_checkpoints, trainer, plan)):
+            return original(*args, **kwargs)
+
+    return wrap_rotation(trainer, rotate)
+
+
+def _list_checkpoints(trainer: Any, plan: Plan, sort: Callable[..., Any], /, *args: Any, **kwargs: Any) -> list[str]:
+    directory = os.path.realpath(trainer.args.output_dir)
+
+    def is_among(path: str, steps: Collection[int]) -> bool:
+        parent, name = os.path.split(path)
+        return name in {f"checkpoint-{step}" for step in steps} and os.path.realpath(parent) == directory
+
+    def get_priority(path: str) -> tuple[bool, bool, bool]:
+        # Before transformers 5.2, only its place near the end protects the best checkpoint.
+        is_best = path == os.path.normpath(trainer.state.best_model_checkpoint or "")
+        return is_among(path, [trainer.state.global_step]), is_best, not is_among(path, plan.expendable)
+
+    counted = [path for path in sort(*args, **kwargs) if not is_among(path, plan.spared)]
+    return sorted(counted, key=get_priority)

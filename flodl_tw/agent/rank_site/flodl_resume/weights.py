@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
-
-import torch
 
 from .settings import compute_checksum
 
@@ -22,11 +21,19 @@ class WeightSampler:
         """Return the checksum, or None if DeepSpeed or FSDP holds the weights."""
         if self._trainer.is_deepspeed_enabled or self._trainer.is_fsdp_enabled:
             return None
-        samples = []
-        for name, parameter in self._trainer.model.named_parameters():
-            # Reading a subclass, such as a DTensor, could need a collective.
-            if name in self._names and type(parameter) is torch.nn.Parameter and not parameter.is_meta:
-                values = parameter.detach().flatten()
-                # An odd stride does not stay in one column of a matrix.
-                samples.append(values[:: len(values) // SAMPLED_VALUES | 1].tolist())
-        return compute_checksum(samples)
+        named = self._trainer.model.named_parameters()
+        return sample_parameters(parameter for name, parameter in named if name in self._names)
+
+
+def sample_parameters(parameters: Iterable[Any]) -> int:
+    """Return a checksum of a few values of each parameter."""
+    import torch
+
+    samples = []
+    for parameter in parameters:
+        # Reading a subclass, such as a DTensor, could need a collective.
+        if type(parameter) is torch.nn.Parameter and not parameter.is_meta:
+            values = parameter.detach().flatten()
+            # An odd stride does not stay in one column of a matrix.
+            samples.append(values[:: len(values) // SAMPLED_VALUES | 1].tolist())
+    return compute_checksum(samples)

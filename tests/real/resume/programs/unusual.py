@@ -1,5 +1,6 @@
 """Checks the loading of renamed weights into models that a program has changed. It runs in one rank."""
 
+import os
 import tempfile
 import unittest
 from unittest import mock
@@ -81,6 +82,19 @@ class UnusualModelTests(unittest.TestCase):
         for create, parts in ((create_llava, 100), (create_experts, 4), (create_experts, 1)):
             with mock.patch.object(restoring, "MODEL_PARTS", parts):
                 self.assert_restored(create, max_shard_size=5000)
+
+    def test_pickled_weights(self):
+        saved = randomize(create_llava())
+        model = randomize(create_llava())
+        with tempfile.TemporaryDirectory() as path:
+            saved.save_pretrained(path)
+            files = restoring._list_tensors(path)
+            values = restoring._read(files, files)
+            torch.save(values, f"{path}/pytorch_model.bin")
+            os.remove(f"{path}/model.safetensors")
+            model.load_state_dict(values, strict=False)
+            self.assertGreater(restoring.load_renamed(model, path), 0)
+        torch.testing.assert_close(model.state_dict(), saved.state_dict(), rtol=0, atol=0)
 
     def test_unmatched_names_are_left_alone(self):
         saved = randomize(create_llava())

@@ -1,4 +1,4 @@
-"""The arguments and the side effects of PEFT's load, and the advice about a second adapter."""
+"""The arguments and the side effects of PEFT's load, and the adapter that Trainer skips."""
 
 import functools
 import sys
@@ -6,7 +6,7 @@ from contextlib import suppress
 from types import SimpleNamespace
 from unittest.mock import MagicMock, Mock, patch
 
-from flodl_tw.agent.rank_site.flodl_resume.adapters import correct_load, describe_skipped_adapter
+from flodl_tw.agent.rank_site.flodl_resume.adapters import correct_load, load_all
 from tests.unit.agent.resume.cases import ChoiceTestCase
 
 
@@ -114,14 +114,20 @@ class AdapterTests(ChoiceTestCase):
         self.load(WideningModel(float), optimizer=optimizer)
         self.assertEqual(optimizer.mock_calls, [])
 
-    def test_upgrade_is_advised_only_for_two_adapters_and_an_old_trainer(self):
-        def advise(version):
-            with patch.dict(sys.modules, transformers=SimpleNamespace(__version__=version)):
-                return describe_skipped_adapter(str(self.directory))
+    def test_default_adapter_is_loaded_only_if_trainer_has_skipped_it(self):
+        def list_loads(*loaded):
+            model = PeftModel()
+            model.peft_config = model.active_adapters = ["default"]
+            model.load_adapter = Mock()
+            trainer = SimpleNamespace(model=model, optimizer=None, is_deepspeed_enabled=False, is_fsdp_enabled=False)
+            trainer._load_from_checkpoint = lambda: [model.load_adapter(str(path), path.name) for path in loaded]
+            trainer._load_from_checkpoint.__module__ = "transformers.trainer"
+            with patch.dict(sys.modules, peft=SimpleNamespace(PeftModel=PeftModel)), load_all(trainer):
+                trainer._load_from_checkpoint()
+            return [call.args for call in model.load_adapter.call_args_list[len(loaded) :]]
 
+        second = self.directory / "ref"
+        self.assertEqual(list_loads(second), [])
         (self.directory / "adapter_config.json").touch()
-        (self.directory / "ref").mkdir()
-        self.assertIsNone(advise("5.5.0"))
-        (self.directory / "ref/adapter_config.json").touch()
-        self.assertIn("upgrade transformers", advise("5.5.0"))
-        self.assertIsNone(advise("5.27.1"))
+        self.assertEqual(list_loads(second), [(str(self.directory), "default")])
+        self.assertEqual(list_loads(self.directory, second), [])

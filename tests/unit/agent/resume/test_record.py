@@ -42,6 +42,7 @@ class RecordTests(TestCase):
         self.assertEqual(self.read(FORMAT_1 | {"later key": 1}), RECORD)
         write_record(self.directory, RECORD, 0)
         save = FORMAT_1["saves"]["5"] | {"precedes_origin": False, "has_other_length": False, "batch_size": None}
+        save["is_extra"] = False
         self.assertEqual(json.loads(self.path.read_text()), FORMAT_1 | {"saves": {"5": save}, "origin": None})
         self.assertEqual(list(self.path.parent.iterdir()), [self.path])
 

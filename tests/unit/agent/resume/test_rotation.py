@@ -1,36 +1,100 @@
-"""The value of ``save_total_limit`` during a save."""
+"""The list from which Trainer deletes, and the checkpoint that a restart keeps."""
 
+import errno
+import os
 from types import SimpleNamespace
+from unittest.mock import patch
 
-from flodl_tw.agent.rank_site.flodl_resume.rotation import SaveLimit
-from tests.unit.agent.resume.cases import ChoiceTestCase
+from flodl_tw.agent.rank_site.flodl_resume.checkpoints import list_steps
+from flodl_tw.agent.rank_site.flodl_resume.job import Job
+from flodl_tw.agent.rank_site.flodl_resume.rewinds import find_furthest
+from flodl_tw.agent.rank_site.flodl_resume.rotation import Plan, steer_rotation
+from flodl_tw.agent.rank_site.flodl_resume.syncing import sync_checkpoint
+from tests.unit.agent.resume.cases import ChoiceTestCase, create_stamp
 
 
-class SaveLimitTests(ChoiceTestCase):
-    def setUp(self):
-        super().setUp()
-        for step in (3, 5, 8, 9, 20):
-            self.save(step)
+class Trainer:
+    """Sorts by step, as old versions do."""
 
-    def find_limit(self, step, original, *, metric=None, is_stopping=False):
-        args = SimpleNamespace(save_total_limit=original, metric_for_best_model=metric)
-        limit = SaveLimit(args, str(self.directory), complete=[5, 20])
-        # An evaluation announces the same save again.
-        for _ in range(2):
-            limit.raise_for(step, is_stopping=is_stopping)
-        raised = args.save_total_limit
-        limit.restore()
-        self.assertEqual(args.save_total_limit, original)
-        return raised
+    def __init__(self, directory, step, best):
+        self.args = SimpleNamespace(output_dir=str(directory))
+        self.state = SimpleNamespace(global_step=step, best_model_checkpoint=best and f"{directory}/checkpoint-{best}")
 
-    def test_only_later_incomplete_checkpoints_count(self):
-        self.assertEqual([self.find_limit(step, 1) for step in (7, 8, 9, 21)], [3, 2, 1, 1])
+    def _sorted_checkpoints(self):
+        return [f"{self.args.output_dir}/checkpoint-{step}" for step in list_steps(self.args.output_dir)]
 
-    def test_no_limit_stays_no_limit(self):
-        self.assertEqual([self.find_limit(7, limit) for limit in (None, 0, -1)], [None, 0, -1])
+    def _rotate_checkpoints(self):
+        return [int(path.rpartition("-")[2]) for path in self._sorted_checkpoints()]
 
-    def test_best_checkpoint_needs_a_place(self):
-        self.assertEqual([self.find_limit(8, limit, metric="loss") for limit in (1, 2)], [3, 3])
 
-    def test_stop_needs_a_place_beside_all_later_checkpoints(self):
-        self.assertEqual([self.find_limit(10, limit, is_stopping=True) for limit in (1, 2)], [2, 2])
+class PlanTests(ChoiceTestCase):
+    def list_for_deletion(self, step, plan, best=None):
+        for each in (3, 5, 8, 20):
+            (self.directory / f"checkpoint-{each}").mkdir(exist_ok=True)
+        trainer = Trainer(self.directory, step, best)
+        with steer_rotation(trainer, lambda: plan):
+            steps = trainer._rotate_checkpoints()
+        self.assertEqual(vars(trainer).keys(), {"args", "state"})
+        return steps
+
+    def test_without_a_plan_trainer_is_left_alone(self):
+        self.assertEqual(self.list_for_deletion(8, None), [3, 5, 8, 20])
+
+    def test_new_checkpoint_is_last(self):
+        self.assertEqual(self.list_for_deletion(8, Plan()), [3, 5, 20, 8])
+
+    def test_spared_checkpoint_does_not_count(self):
+        self.assertEqual(self.list_for_deletion(8, Plan(spared=[20])), [3, 5, 8])
+
+    def test_expendable_checkpoint_is_first_unless_it_is_new_or_the_best(self):
+        self.assertEqual(self.list_for_deletion(20, Plan(expendable=[8, 20])), [8, 3, 5, 20])
+        self.assertEqual(self.list_for_deletion(20, Plan(expendable=[5]), best=5), [3, 8, 5, 20])
+
+
+class FurthestTests(ChoiceTestCase):
+    def find(self, start_step=0, training=0):
+        stamp = find_furthest(str(self.directory), Job("job", round=1), training, start_step)
+        return stamp and stamp.step
+
+    def test_only_the_jobs_own_later_checkpoints_count(self):
+        self.save(6, stateful_callbacks=create_stamp(step=6))
+        self.save(9, stateful_callbacks=create_stamp(step=9))
+        self.save(12, ranks=[1])
+        self.save(15, stateful_callbacks=create_stamp(step=15, job="other"))
+        self.save(18)
+        self.assertEqual([self.find(), self.find(6), self.find(9)], [9, 9, None])
+
+    def test_training_that_has_run_again_keeps_nothing(self):
+        self.save(9, stateful_callbacks=create_stamp(step=9, training=1))
+        self.assertEqual([self.find(training=number) for number in range(3)], [9, 9, None])
+
+
+class SyncTests(ChoiceTestCase):
+    NAMES = (
+        *("model.safetensors", "rng_state_0.pth", "global_step5/mp_rank_00_model_states.pt"),
+        *("rng_state_1.pth", "optimizer_0/__1_0.distcp", "global_step5/bf16_zero_pp_rank_1_mp_rank_00_optim_states.pt"),
+    )
+
+    def sync(self, rank, error=None):
+        """Return the names of the files that a rank syncs."""
+        names = {}
+        for name in self.NAMES:
+            path = self.directory / "checkpoint-5" / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.touch()
+            names[path.stat().st_ino] = name
+
+        synced = []
+        with patch("os.fsync", side_effect=error or (lambda descriptor: synced.append(os.fstat(descriptor).st_ino))):
+            sync_checkpoint(
+                str(self.directory / "checkpoint-5"), SimpleNamespace(process_index=rank, should_save=not rank)
+            )
+        return {names[number] for number in synced if number in names}
+
+    def test_each_file_is_synced_by_its_writer(self):
+        self.assertEqual([self.sync(rank) for rank in range(3)], [set(self.NAMES[:3]), set(self.NAMES[3:]), set()])
+
+    def test_only_a_failed_write_is_an_error(self):
+        self.assertEqual(self.sync(0, OSError(errno.EINVAL, "no fsync")), set())
+        with self.assertRaisesRegex(OSError, "full.*checkpoint-5"):
+            self.sync(0, OSError(errno.ENOSPC, "full"))

@@ -112,6 +112,10 @@ class SettingsTests(TestCase):
         new = describe(vllm_server_timeout=2, vllm_importance_sampling_mode="b")
         self.assertEqual(describe_changes(old, new), "vllm_importance_sampling_mode was a, and is now b")
 
+    def test_remedy_for_a_stream_is_no_change(self):
+        new = describe("--ignore_data_skip true", ignore_data_skip=True)
+        self.assertIsNone(describe_changes(describe(ignore_data_skip=False), new))
+
     def test_models_with_the_same_last_name_differ(self):
         change = describe_changes(describe(model="a/final/"), describe(model="b/final"))
         self.assertEqual(change, "model was a/final, and is now b/final")

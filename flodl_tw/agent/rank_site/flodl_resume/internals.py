@@ -1,0 +1,18 @@
+"""Recognizes a Trainer whose internals the corrections can rely on. It must run on Python 3.6."""
+
+REQUIRED_METHODS = (
+    "_evaluate",
+    "_inner_training_loop",
+    "_load_callback_state",
+    "_load_from_checkpoint",
+    "_load_rng_state",
+    "_maybe_log_save_evaluate",
+    "_save_checkpoint",
+    "get_batch_samples",
+)
+"""Trainer has all of these from transformers 4.46 on."""
+
+
+def is_recognized(trainer: object) -> bool:
+    """Return whether a Trainer, or its class, has those methods."""
+    return all(hasattr(trainer, name) for name in REQUIRED_METHODS)

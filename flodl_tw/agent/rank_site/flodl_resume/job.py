@@ -1,0 +1,29 @@
+"""The facts about the job that the agent passes to a rank. The controller gives every host the same ones."""
+
+from __future__ import annotations
+
+import json
+from typing import NamedTuple
+
+
+class Job(NamedTuple):
+    id: str = ""
+    """A random ID that only the rounds of one launch share."""
+    round: int = 0
+    slurm_job: str = ""
+    """The Slurm job of rank 0's host, if any."""
+    requeues: int = 0
+    """The number of times that Slurm has requeued that job."""
+    is_elastic: bool = False
+    """Whether the user has asked for a range of sizes."""
+
+    @classmethod
+    def decode(cls, text: str) -> Job:
+        return cls(*json.loads(text))
+
+    def encode(self) -> str:
+        return json.dumps(self)
+
+    @property
+    def is_restart(self) -> bool:
+        return bool(self.round or self.requeues)

@@ -1,0 +1,68 @@
+"""Computes where a checkpoint stands in its training and in its data.
+
+``saved`` is the TrainerState as the checkpoint has it. Trainer derives its place in the data from ``global_step``
+alone, whereas ``epoch`` records the true one.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from typing import Any
+
+from .checkpoints import EPOCH_TOLERANCE, has_stopped_early
+from .versions import is_trainer_before
+
+COUNTS_SHORT_STEP_SINCE = (4, 52)
+"""Earlier versions of Trainer take an epoch's short last step, but omit it from the length of an epoch."""
+
+
+def get_global_batch_size(trainer: Any) -> int:
+    args = trainer.args
+    accumulated = trainer._train_batch_size * args.gradient_accumulation_steps
+    if getattr(trainer.accelerator, "split_batches", False):
+        return int(accumulated)
+    if hasattr(trainer, "get_total_train_batch_size"):
+        # This counts the ranks that share a batch, as with tensor parallelism, only once.
+        return int(trainer.get_total_train_batch_size(args))
+    return int(accumulated * args.world_size)
+
+
+def is_stream(state: Any) -> bool:
+    """Return whether the DataLoader has no length."""
+    return bool(state.num_train_epochs == sys.maxsize)
+
+
+def find_true_step(saved: Any, batches: int, accumulation: int) -> float:
+    """Return the ``global_step`` from which Trainer would find its place in an epoch of this many batches."""
+    rounding = math.floor if is_trainer_before(COUNTS_SHORT_STEP_SINCE) else math.ceil
+    epoch, fraction = divmod(saved.epoch or 0, 1)
+    return float(epoch * max(rounding(batches / accumulation), 1) + fraction * batches / accumulation)
+
+
+def is_extended(args: Any, saved: Any) -> bool:
+    """Return whether the program now asks for a longer training than the one that wrote the checkpoint."""
+    if args.max_steps > 0:
+        return bool(args.max_steps > saved.max_steps)
+    return bool(math.ceil(args.num_train_epochs) > saved.num_train_epochs)
+
+
+def has_reached_end(trainer: Any, saved: Any) -> bool:
+    """Return whether the checkpoint has all the steps that the program asks for."""
+    max_steps = trainer.state.max_steps
+    if trainer.args.max_steps > 0 or max_steps == saved.max_steps:
+        return bool(saved.global_step >= max_steps)
+    # With another global batch size, the steps are not comparable.
+    return bool((saved.epoch or 0) >= trainer.args.num_train_epochs - EPOCH_TOLERANCE)
+
+
+def has_finished(trainer: Any) -> bool:
+    """Return False while training is under way, or if anything but its length or early stopping has ended it."""
+    callbacks = [getattr(callback, "__dict__", {}) for callback in trainer.callback_handler.callbacks]
+    return trainer.state.global_step >= trainer.state.max_steps or any(map(has_stopped_early, callbacks))
+
+
+def has_run_out(state: Any, control: Any) -> bool:
+    """Return whether the epoch that is ending is the last, although it has fewer steps than Trainer had planned."""
+    is_last = math.ceil(state.epoch or 0) >= state.num_train_epochs
+    return is_last and not control.should_training_stop
