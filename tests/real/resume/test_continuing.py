@@ -61,6 +61,9 @@ class ContinuingTests(OwnChoiceTestCase):
         if not self.is_before(4, 57):
             self.assert_undisturbed(result, **case)
 
+        if self.is_before(4, 47):
+            # This version lets a step span two epochs, so a resume can repeat a part of one.
+            return
         lines = [line.split() for line in (self.directory / "rows").read_text().splitlines()]
         interrupted = [[row for step, row in lines if step == str(index)] for index in (2, 8)]
         for rows in interrupted:
@@ -89,7 +92,9 @@ class VariantTests(OwnChoiceTestCase):
     def test_resume_after_every_step(self):
         for has_option in (False, True):
             self.start_afresh()
-            case = {"arguments": PLATEAU | EPOCHS | {"save_steps": 1}, "patience": 2, "has_option": has_option}
+            case = {"arguments": PLATEAU | EPOCHS | {"save_steps": 1}, "has_option": has_option}
+            if not self.is_before(4, 48):
+                case["patience"] = 2
             self.assert_exact(*list_steps(2, 15), **case)
 
     def test_omitted_evaluation_may_end_the_training(self):

@@ -81,7 +81,8 @@ class RewindTests(OwnChoiceTestCase):
         self.launch(faults=kill_after(13), **FROM_SCRATCH)
         self.requeue(1)
         self.launch(checkpoint=None, arguments={"max_steps": 7})
-        self.assertEqual(self.list_saved(), [6, 7])
+        # Before 4.52, Trainer prefers the higher steps.
+        self.assertEqual(self.list_saved(), [7, 9] if self.is_before(4, 52) else [6, 7])
 
     @full_only
     def test_save_that_replaces_it_cannot_pass_for_complete(self):

@@ -149,6 +149,19 @@ class ToolTests(ToolTestCase):
     def test_axolotl(self):
         self.assert_survives_a_kill_and_a_stop(tools.AXOLOTL)
 
+    @full_only
+    def test_relora_is_refused_after_its_first_merge(self):
+        self.prepare(tools.AXOLOTL)
+        with (self.directory / "axolotl.yaml").open("a") as file:
+            file.write(tools.RELORA_CONFIG)
+        self.hold(25)
+        node = self.launch("--auto-resume --max-restarts 3")
+        os.kill(self.wait_for_ranks(node)[1], signal.SIGKILL)
+        self.release(25)
+        self.assertEqual(node.wait(LONG), 1, node.err)
+        self.assertIn("unable to resume from step 16 on", node.err)
+        self.assertRegex(node.cause, "(?s)checkpoint-20: .*ReLoRA.*not restarting")
+
 
 @full_only
 class RandomFaultTests(ToolTestCase):

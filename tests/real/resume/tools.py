@@ -44,6 +44,20 @@ bf16: false
 plugins:
   - axolotl_on_cpu.CpuPlugin
 """
+RELORA_CONFIG = """
+adapter: lora
+lora_r: 2
+lora_alpha: 4
+lora_dropout: 0.0
+lora_mlp_kernel: false
+lora_qkv_kernel: false
+lora_o_kernel: false
+lora_target_linear: true
+optimizer: adamw_torch
+relora: true
+jagged_restart_steps: 15
+jagged_restart_warmup_steps: 1
+"""
 
 
 @dataclass(frozen=True)

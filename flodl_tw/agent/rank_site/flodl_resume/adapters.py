@@ -29,9 +29,9 @@ DEFAULT_ADAPTER = "default"
 DTYPE_NAMES = {"F32": "torch.float32", "F16": "torch.float16", "BF16": "torch.bfloat16"}
 
 
-def load_all(trainer: Any) -> AbstractContextManager[None]:
+def load_all(trainer: Any, path: str) -> AbstractContextManager[None]:
     """Return a context in which Trainer also loads the default adapter of a checkpoint that has several."""
-    return _wrap_load(trainer, _load_all_adapters)
+    return _wrap_load(trainer, partial(_load_all_adapters, os.path.realpath(path)))
 
 
 def correct_load(trainer: Any) -> AbstractContextManager[None]:
@@ -49,23 +49,23 @@ def _wrap_load(trainer: Any, wrapper: Callable[..., Any]) -> AbstractContextMana
     return nullcontext() if is_sharded(trainer) else wrap_method(trainer, LOAD_METHOD, load_adapters)
 
 
-def _load_all_adapters(trainer: Any, load_checkpoint: Callable[[], Any]) -> Any:
+def _load_all_adapters(path: str, trainer: Any, load_checkpoint: Callable[[], Any]) -> Any:
     model = trainer.model
-    paths: list[str] = []
+    loaded: set[str] = set()
 
     def record(load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        paths.extend(os.path.normpath(each) for each in args[:1])
+        loaded.update(os.path.realpath(each) for each in args[:1])
         return load(*args, **kwargs)
 
     with wrap_method(model, "load_adapter", record):
         result = load_checkpoint()
 
-    parents = {os.path.dirname(path) for path in paths} - set(paths)
-    skipped = [path for path in parents if os.path.exists(os.path.join(path, CONFIG_NAME))]
-    if len(skipped) == 1 and DEFAULT_ADAPTER in model.peft_config and not _has_own_load(trainer):
+    has_only_subdirectories = {os.path.dirname(each) for each in loaded} == {path}
+    is_saved = os.path.exists(os.path.join(path, CONFIG_NAME)) and DEFAULT_ADAPTER in model.peft_config
+    if has_only_subdirectories and is_saved:
         is_trainable = DEFAULT_ADAPTER in model.active_adapters
         with follow_parameters(trainer, model):
-            _load_exactly(trainer, model.load_adapter, skipped[0], DEFAULT_ADAPTER, is_trainable=is_trainable)
+            _load_exactly(trainer, model.load_adapter, path, DEFAULT_ADAPTER, is_trainable=is_trainable)
     return result
 
 

@@ -95,7 +95,7 @@ class Corrections:
         restorer = Restorer(self._trainer, path)
         until_loaded = stack.enter_context(ExitStack())
         until_loaded.enter_context(restorer.watch(adapters.LOAD_METHOD))
-        until_loaded.enter_context(adapters.load_all(self._trainer))
+        until_loaded.enter_context(adapters.load_all(self._trainer, path))
         if self._gather is not None:
             until_loaded.enter_context(adapters.correct_load(self._trainer))
 

@@ -115,19 +115,22 @@ class AdapterTests(ChoiceTestCase):
         self.assertEqual(optimizer.mock_calls, [])
 
     def test_default_adapter_is_loaded_only_if_trainer_has_skipped_it(self):
-        def list_loads(*loaded):
+        path = self.save(5).resolve()
+
+        def list_added_loads(*loaded):
             model = PeftModel()
             model.peft_config = model.active_adapters = ["default"]
             model.load_adapter = Mock()
             trainer = SimpleNamespace(model=model, optimizer=None, is_deepspeed_enabled=False, is_fsdp_enabled=False)
-            trainer._load_from_checkpoint = lambda: [model.load_adapter(str(path), path.name) for path in loaded]
-            trainer._load_from_checkpoint.__module__ = "transformers.trainer"
-            with patch.dict(sys.modules, peft=SimpleNamespace(PeftModel=PeftModel)), load_all(trainer):
+            trainer._load_from_checkpoint = lambda: [model.load_adapter(str(each), each.name) for each in loaded]
+            with patch.dict(sys.modules, peft=SimpleNamespace(PeftModel=PeftModel)), load_all(trainer, str(path)):
                 trainer._load_from_checkpoint()
             return [call.args for call in model.load_adapter.call_args_list[len(loaded) :]]
 
-        second = self.directory / "ref"
-        self.assertEqual(list_loads(second), [])
-        (self.directory / "adapter_config.json").touch()
-        self.assertEqual(list_loads(second), [(str(self.directory), "default")])
-        self.assertEqual(list_loads(self.directory, second), [])
+        self.assertEqual(list_added_loads(path / "ref"), [])
+        # axolotl writes this file to output_dir too.
+        for directory in (path, self.directory):
+            (directory / "adapter_config.json").touch()
+        self.assertEqual(list_added_loads(path / "ref"), [(str(path), "default")])
+        for loaded in ([], [path], [path, path / "ref"]):
+            self.assertEqual(list_added_loads(*loaded), [], loaded)
