@@ -4,6 +4,7 @@ restart     The time from a rank's kill or exception to the next step, with --wa
             same checkpoint. Each launch fails in both ways, in alternating order, once the fork server is ready.
 step        The time per step with and without the option, both under `launch`. The two jobs of a pair take turns of
             one second, in random order, so that they meet the same noise. The interval is over the pairs.
+            With --against, each of those two is instead paired with the same job under another revision.
 preemption  The steps that are lost if the launcher gets SIGTERM after a random step, and the same command runs again.
 """
 
@@ -25,7 +26,7 @@ from pathlib import Path
 
 from benchmarks.figures import OURS
 from benchmarks.restart import FAULTS, SETTLE_SECS
-from benchmarks.revisions import interleave
+from benchmarks.revisions import add_against_option, export_trees, interleave
 from benchmarks.shared import BenchmarkParser, Comparison
 from benchmarks.trl_job import Job, Workspace
 from tools import tuning_env
@@ -34,12 +35,18 @@ LAUNCH = [os.path.join(os.path.dirname(sys.executable), "flodl-tw"), "launch"]
 AUTO_RESUME = [*LAUNCH, "--auto-resume"]
 ENDLESS = ("--max_steps=1000000", "--save_steps=1000000")
 WITHOUT = "without the option"
+Launchers = dict[str, list[str]]
 T_QUANTILES = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26)
 """Student's t for a 95 % interval, from one degree of freedom upward. The last is an upper bound for the rest."""
 
 
 def build_torchrun_command(workspace: Workspace) -> list[str]:
     return [workspace.python, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+
+
+def build_launch_command(tree: Path) -> list[str]:
+    code = f"import runpy, sys; sys.path.insert(0, {str(tree)!r}); runpy.run_module('flodl_tw', run_name='__main__')"
+    return [sys.executable, "-c", code, "launch"]
 
 
 def stop_after(job: Job, steps: int) -> None:
@@ -115,9 +122,10 @@ def time_turn(job: Job) -> float:
     return (steps[-1].logged_at - steps[0].logged_at) / (len(steps) - 1)
 
 
-def time_pair(workspace: Workspace, options: argparse.Namespace, generator: random.Random) -> dict[str, float]:
-    """Return the mean time per step of a job with the option, and of one without it."""
-    launchers = {OURS: AUTO_RESUME, WITHOUT: LAUNCH}
+def time_pair(
+    workspace: Workspace, launchers: Launchers, options: argparse.Namespace, generator: random.Random
+) -> dict[str, float]:
+    """Return the mean time per step under each of two launchers."""
     arguments = (*ENDLESS, f"--per_device_train_batch_size={options.batch_size}")
     turns: dict[str, list[float]] = {name: [] for name in launchers}
     jobs = {}
@@ -134,19 +142,35 @@ def time_pair(workspace: Workspace, options: argparse.Namespace, generator: rand
     return {name: statistics.mean(secs) for name, secs in turns.items()}
 
 
-def measure_steps(workspace: Workspace, options: argparse.Namespace, table: Comparison) -> None:
+def compare_steps(
+    workspace: Workspace, launchers: Launchers, label: str, options: argparse.Namespace, table: Comparison
+) -> None:
+    """Add the time that the first launcher adds to a step of the second."""
     generator = random.Random(0)
+    first, second = launchers
     ratios = []
     for _ in range(options.runs):
-        means = time_pair(workspace, options, generator)
+        means = time_pair(workspace, launchers, options, generator)
         for name, secs in means.items():
-            table.add("Time per step", "ms", name, 1000 * secs)
-        ratios.append(means[OURS] / means[WITHOUT])
-        print(f"time per step: {1000 * means[OURS]:.2f} ms, against {1000 * means[WITHOUT]:.2f} ms", flush=True)
+            table.add(f"{label}: time per step", "ms", name, 1000 * secs)
+        ratios.append(means[first] / means[second])
+        print(f"time per step: {1000 * means[first]:.2f} ms, against {1000 * means[second]:.2f} ms", flush=True)
     if len(ratios) > 1:
         quantile = T_QUANTILES[: len(ratios) - 1][-1]
         margin = quantile * statistics.stdev(ratios) / math.sqrt(len(ratios))
-        table.add("Time that the option adds", f"± {100 * margin:.1f} %", OURS, 100 * (statistics.mean(ratios) - 1))
+        table.add(f"{label}: added time", f"± {100 * margin:.1f} %", OURS, 100 * (statistics.mean(ratios) - 1))
+
+
+def measure_steps(workspace: Workspace, options: argparse.Namespace, table: Comparison) -> None:
+    if not options.against:
+        compare_steps(workspace, {OURS: AUTO_RESUME, WITHOUT: LAUNCH}, "The option", options, table)
+        return
+
+    with export_trees(options.against) as trees:
+        for revision in options.against:
+            for label, flags in (("With the option", ["--auto-resume"]), ("Without it", [])):
+                launchers = {name: [*build_launch_command(trees[name]), *flags] for name in (OURS, revision)}
+                compare_steps(workspace, launchers, label, options, table)
 
 
 def measure_preemptions(workspace: Workspace, options: argparse.Namespace, table: Comparison) -> None:
@@ -182,6 +206,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=400, help="length of a preempted training")
     parser.add_argument("--save-steps", type=int, default=100, help="steps between its regular checkpoints")
     parser.add_argument("--no-torchrun", action="store_true", help="measure only flodl-tw")
+    add_against_option(parser)
     options = parser.parse_options()
     options.launchers = [OURS] if options.no_torchrun else [OURS, "torchrun"]
     with tempfile.TemporaryDirectory() as directory:
