@@ -47,7 +47,12 @@ STOP_GRACE = RANKS.add(
     "Time between SIGTERM and SIGKILL when stopping ranks.",
     default_help="10m at a planned stop, 2m if a host leaves a job that continues, 30 after a failure",
 )
-NO_PROBE = RANKS.add("no-probe", Flag(), False, "Do not monitor collectives in Python ranks. Disables hang detection.")
+NO_PROBE = RANKS.add(
+    "no-probe",
+    Flag(),
+    False,
+    "Do not monitor collectives in Python ranks. Disables hang detection and the corrections to Trainer.",
+)
 
 WARM_RESTARTS = Group("Restarts")
 AUTO_RESUME = WARM_RESTARTS.add(

@@ -83,7 +83,7 @@ def is_error_file(text):
 RUN_PATH = where(program="run path")
 VIRTUAL = where(ranks="virtual")
 PROBE_MODULES = (
-    "flodl_(probe|audit|errors|exits|reserve|result|snapshot|stacks|threads|torch_state)"
+    "flodl_(probe|audit|errors|exits|reserve|result|resume|snapshot|stacks|threads|torch_state)"
     "|faulthandler|gc|atexit|threading|_contextvars|_socket|_weakrefset"
     "|_?collections|_?functools|_?operator|itertools|keyword|reprlib|_?types"
 )
@@ -348,8 +348,16 @@ ENVIRONMENT = (
         "The probe",
         "A Python rank starts with [the probe's](diagnosis.md#the-probe) thread, socket and modules, a handler for "
         "SIGRTMIN+5, a wrapper around `sys.exit`, and `faulthandler` enabled. From Python 3.14 on, `sys._xoptions` "
-        "passes `faulthandler` on to multiprocessing's processes. `--no-probe` turns this off.",
+        "passes `faulthandler` on to multiprocessing's processes. An import hook waits for transformers' Trainer, to "
+        "[correct its resumes](auto-resume.md#corrections). `--no-probe` turns this off.",
         "The probe detects hangs and records errors.",
+        Rule(
+            "import hooks",
+            ".*",
+            ".*",
+            has_probe,
+            lambda torchrun, launch: launch.replace("'_Finder', ", "") == torchrun,
+        ),
         Rule("Threads", "1", "2", has_probe),
         Rule("other descriptors", "", "socket", has_probe),
         Rule(f"module ({PROBE_MODULES})", ABSENT, "loaded", has_probe),
@@ -360,8 +368,8 @@ ENVIRONMENT = (
     Difference(
         "`PYTHONPATH`",
         "It starts with the probe's directory until Python has started, so wrapper scripts and `python -I` see that "
-        "entry and `FLODL_TW_PROBE_SOCKET`. An empty value becomes unset. If it was unset, a wrapper's "
-        "`PYTHONPATH=$PYTHONPATH:DIR` puts the working directory last on `sys.path` instead of before DIR.",
+        "entry, `FLODL_TW_PROBE_SOCKET` and `FLODL_TW_TRAINER_JOB`. An empty value becomes unset. If it was unset, a "
+        "wrapper's `PYTHONPATH=$PYTHONPATH:DIR` puts the working directory last on `sys.path` instead of before DIR.",
         "Python loads the probe from there.",
         Rule(
             r"\$PYTHONPATH",
@@ -370,7 +378,7 @@ ENVIRONMENT = (
             has_probe_variables,
             lambda torchrun, launch: launch.partition(":")[2] == torchrun.replace(ABSENT, ""),
         ),
-        Rule(r"\$FLODL_TW_PROBE_SOCKET", ABSENT, ".+", has_probe_variables),
+        Rule(r"\$FLODL_TW_(PROBE_SOCKET|TRAINER_JOB)", ABSENT, ".+", has_probe_variables),
         Rule(r"\$PYTHONPATH", "", ABSENT, has_probe),
         Rule(r"\$PYTHONPATH", ":/src", "/src", has_probe),
         Rule(
