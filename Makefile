@@ -187,7 +187,7 @@ torch-versions: $(VENV)/ready
 	$(BIN)/python -m tests.real.versions $(if $(SUITE),--suite $(SUITE)) $(VERSIONS)
 
 ## Test the corrections to Trainer on each minor version of transformers. VERSIONS="4.51.3 5.3.0" selects some.
-# Needs what torch-env needs. Each version takes about three minutes on two cores, and 300 MB in the cache.
+# Needs what torch-env needs. Each version takes about two minutes on two cores, and 300 MB in the cache.
 trainer-versions: $(VENV)/ready
 	$(BIN)/python -m tests.real.resume $(VERSIONS)
 

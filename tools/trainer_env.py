@@ -1,7 +1,7 @@
 """Build an environment with one release of transformers, for the tests of the corrections to Trainer.
 
-It extends the oldest torch of ``torch_env.py``, because old releases do not run on the newest Python. pip chooses the
-release's dependencies. The exit status is 1 if a build fails.
+It extends a torch of ``torch_env.py``. Old releases get the oldest one, because they do not run on the newest Python.
+pip chooses the release's dependencies. The exit status is 1 if a build fails.
 
 usage: python -m tools.trainer_env [RELEASE...]
 """
@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from tools import framework_env, torch_env
-from tools.torch_env import OLDEST, BuildError
+from tools.torch_env import NEWEST, OLDEST, BuildError
 
 OLD_RELEASE = "4.55.4"
 """Ordinary CI tests this one. It has the faults that 4.57 has fixed, and that of the accelerate beside it."""
@@ -29,7 +29,8 @@ RELEASES = """
 """The last patch release of each later minor version."""
 ACCELERATE = {(4, 0): "1.4.0", (4, 52): "1.10.1", (5, 0): "1.12.0", (5, 17): "1.16.0"}
 """The accelerate of about the same age as transformers, from each of these versions on."""
-OTHER_REQUIREMENTS = ("numpy==2.4.6", "psutil==7.2.2", "jinja2==3.1.6", "networkx==3.6.1")
+NEEDS_NEW_TORCH_SINCE = (5, 10)
+OTHER_REQUIREMENTS = ("psutil==7.2.2", "jinja2==3.1.6", "networkx==3.6.1")
 SMOKE_TEST = "import torch.distributed.checkpoint; from transformers import GPT2LMHeadModel, Trainer"
 
 
@@ -39,21 +40,23 @@ def get_directory(release: str) -> Path:
 
 def ensure_environment(release: str) -> Path:
     """Return the interpreter, building the environment if needed. Raise BuildError on failure."""
-    torch_env.ensure_environment(OLDEST)
     version = tuple(map(int, release.split(".")))
+    torch = NEWEST if version >= NEEDS_NEW_TORCH_SINCE else OLDEST
+    torch_env.ensure_environment(torch)
+
     accelerate = f"accelerate=={ACCELERATE[max(each for each in ACCELERATE if each <= version)]}"
-    recipe = " ".join((torch_env.recipe(OLDEST), accelerate, *OTHER_REQUIREMENTS))
-    return framework_env.build_if_outdated(get_directory(release), recipe, partial(_build, release, accelerate))
+    recipe = " ".join((torch_env.recipe(torch), accelerate, *OTHER_REQUIREMENTS))
+    return framework_env.build_if_outdated(get_directory(release), recipe, partial(_build, release, torch, accelerate))
 
 
-def _build(release: str, accelerate: str) -> None:
+def _build(release: str, torch: str, accelerate: str) -> None:
     directory = get_directory(release)
     python = str(directory / "bin" / "python")
     steps = torch_env.Steps()
-    base = torch_env.ensure_base_python(OLDEST)
+    base = torch_env.ensure_base_python(torch)
     steps.run("venv creation", base, "-m", "venv", "--clear", "--without-pip", str(directory))
     shutil.copytree(
-        torch_env.get_directory(OLDEST) / "lib", directory / "lib", copy_function=os.link, dirs_exist_ok=True
+        torch_env.get_directory(torch) / "lib", directory / "lib", copy_function=os.link, dirs_exist_ok=True
     )
 
     pip = (sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-compile", "--only-binary=:all:")

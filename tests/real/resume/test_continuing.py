@@ -50,8 +50,8 @@ class ContinuingTests(OwnChoiceTestCase):
         self.assertEqual(result.evaluations, [5, 5, 10, 10, 14])
 
     def test_stream_resumes_in_its_first_pass_and_at_the_end_of_any(self):
-        result = self.assert_exact(2, 6, 11, features=["stream"], arguments={"save_steps": 1})
-        self.assertEqual(result.steps[-1], 14)
+        result = self.assert_exact(2, 6, 11, 16, features=["stream"], arguments={"save_steps": 1, "max_steps": 17})
+        self.assertEqual(result.steps[-1], 17)
 
     def test_short_last_step_of_an_epoch_repeats_no_row(self):
         # An epoch has 11 batches, in five whole steps and a short one.
@@ -87,8 +87,44 @@ class OldContinuingTests(ContinuingTests):
     release = OLD_RELEASE
 
 
+class InnocentTests(OwnChoiceTestCase):
+    """These programs only look as if their training had ended, or had omitted an evaluation."""
+
+    def test_evaluation_at_the_programs_own_stop_does_not_count(self):
+        arguments = BEST | {"eval_strategy": "epoch", "save_strategy": "epoch", "max_steps": 20}
+        case = {"arguments": arguments, "patience": 2, "scores": [1] * 15 + [2]}
+        result = self.launch("--max-restarts 1", stop_step=12, **case)
+        # That evaluation has drawn random numbers, so the weights differ.
+        self.assertEqual((result.status, result.steps), (0, list_steps(1, 20)), result.console)
+
+    def test_subclass_that_overrules_early_stopping(self):
+        result = self.assert_exact(11, features=["minimum-steps"], **EARLY)
+        self.assertEqual(result.steps[-1], 14)
+
+    def test_stage_that_continues_an_early_stop_in_its_own_directory(self):
+        case = EARLY | {"trainings": [{}, {"output_dir": "second"}], "features": ["skips-finished"]}
+        result = self.assert_exact(111, **case)
+        self.assertEqual(result.steps, [*list_steps(1, 10), 111, 111, 112, 113, 114])
+
+    def test_callback_that_chooses_the_epochs_to_evaluate(self):
+        arguments = PLATEAU | {"save_steps": 5, "max_steps": 20}
+        result = self.assert_exact(16, features=["evaluates-even-epochs"], arguments=arguments)
+        self.assertEqual(result.evaluations, [10, 20])
+
+    def test_ranks_agree_although_only_one_has_early_stopping(self):
+        result = self.assert_exact(faults=[["trained", 0, 0, "exit"]], ranks=2, features=["stops-on-rank-0"], **EARLY)
+        self.assertEqual(result.steps, list_steps(1, 10))
+
+
 @full_only
 class VariantTests(OwnChoiceTestCase):
+    def test_programs_own_save_before_the_end_of_an_epoch(self):
+        case = {"arguments": PLATEAU | {"save_strategy": "epoch"}, "features": ["exits-after-save"]}
+        self.assert_undisturbed(self.launch("--max-restarts 1", stop_step=5, **case), **case)
+
+    def test_callback_that_writes_the_state_again(self):
+        self.assert_exact(9, features=["rewrites-state"], **EARLY)
+
     def test_resume_after_every_step(self):
         for has_option in (False, True):
             self.start_afresh()

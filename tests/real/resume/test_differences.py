@@ -70,14 +70,24 @@ class StreamTests(OwnChoiceTestCase):
             result = self.restart(13, arguments={"ignore_data_skip": True}, **case)
             self.assertEqual((result.status, result.steps), (0, [*list_steps(7, 13), 13, 14]), result.console)
 
+    @full_only
+    def test_programs_own_loader_or_seek_is_not_refused(self):
+        self.assert_exact(11, features=["stream", "plain-loader"], arguments={"save_strategy": "epoch"})
+        if not self.is_before(5, 25):
+            self.start_afresh()
+            self.assertEqual(self.restart(7, features=["stream", "seeks"]).status, 0)
+
 
 class SideWeightTests(OwnChoiceTestCase):
-    def test_classifier_of_a_loss_is_refused_unless_the_program_restores_it(self):
-        refused = self.restart(7, features=["softmax-loss"])
-        self.assertIn("does not save the classifier", refused.cause)
+    def test_weights_of_a_loss_are_refused_unless_the_program_restores_them(self):
+        refused = self.launch("--max-restarts 5", ranks=2, faults=kill_after(7), features=["loss-weights"])
+        self.assertEqual(refused.steps, list_steps(1, 7), refused.console)
+        # Only rank 0 can see this cause.
+        self.assertRegex(refused.cause, "(?s)^rank 0 .*does not save the weights of the loss.*not restarting")
+        self.assertIn("and 1 restart.", refused.console)
 
         self.start_afresh()
-        self.assert_exact(7, features=["softmax-loss", "restores-side-weights"])
+        self.assert_exact(7, ranks=2, features=["loss-weights", "restores-side-weights"])
 
     @full_only
     def test_synced_reference_is_no_reason_after_the_training_or_if_the_program_restores_it(self):

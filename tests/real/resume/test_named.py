@@ -33,7 +33,7 @@ class NamedCheckpointTests(ResumeTestCase):
         faults = [["step", 12, 0, "SIGKILL"], ["step", 16, 0, "SIGKILL"]]
         result = self.launch("--max-restarts 1", checkpoint="earlier/checkpoint-5", faults=faults)
         self.assertEqual(result.steps, list_steps(6, 12) + list_steps(6, 16), result.console)
-        self.assertIn("If the program names no checkpoint", *result.warnings)
+        self.assertIn("remove resume_from_checkpoint", *result.warnings)
         result = self.launch()
         self.assertEqual(result.steps, list_steps(16, 22), result.console)
         self.assert_undisturbed(result)

@@ -67,6 +67,15 @@ class RewindTests(OwnChoiceTestCase):
         self.assertIn(15, self.list_saved())
         self.assertEqual(result.console.count("checkpoint-15"), 1, result.console)
 
+    def test_cleanup_after_the_programs_own_stop_spares_it(self):
+        arguments = {"save_total_limit": 1, "eval_strategy": "steps", "eval_steps": 3, "metric_for_best_model": "score"}
+        case = {"checkpoint": None, "arguments": arguments}
+        self.requeue(0)
+        self.launch(faults=kill_after(13), **case)
+        self.requeue(1)
+        self.launch(stop_step=4, **case)
+        self.assertEqual(self.list_saved(), [3, 12])
+
     @full_only
     def test_warm_up_in_the_same_directory(self):
         for has_option in (False, True):

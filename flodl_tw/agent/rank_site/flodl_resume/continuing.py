@@ -6,7 +6,6 @@ These are the stages, in Trainer's order:
     _read_state    decides whose checkpoint it is, and corrects the place in the data and the order of the rows
     _check         refuses, once the program's callbacks have had their chance to load a state of their own
     _begin_epoch   restores the patience, makes an omitted evaluation, and ends a training that has finished
-    _end_epoch     keeps a training alive whose stream had no batch left
 """
 
 from __future__ import annotations
@@ -18,51 +17,46 @@ from contextlib import ExitStack, contextmanager
 from enum import Enum, auto
 from typing import Any
 
-from . import differences, ordering, patience, positions
+from . import differences, evaluations, ordering, positions
 from .call import Call
-from .checkpoints import EPOCH_TOLERANCE
+from .checkpoints import is_in_directory
 from .console import announce
+from .patience import Patience
 from .record import FatalCannotResumeError, format_override
-from .stamps import Stamp, take_stamp
-from .unsaved import Unsaved
-from .versions import is_trainer_before
+from .stamps import Stamp, Stamper, take_stamp
+from .streams import EmptyPass
+from .unsaved import UnsavedWeights
 from .wrapping import BeginHook, wrap_method
-
-COUNTS_ALL_STEPS_SINCE = (4, 57)
-"""If the accumulation does not divide an epoch, earlier versions of Trainer lose count of a step in some epochs."""
 
 
 class Chooser(Enum):
     """Who has chosen the checkpoint."""
 
     PROGRAM = auto()
-    AIDED_PROGRAM = auto()
-    """A program that runs under ``--auto-resume``."""
+    PROGRAM_WITH_OPTION = auto()
     OPTION = auto()
 
 
 class Continuation:
-    """The resume from ``path``. ``training`` is the number of trainings that the program has begun before."""
+    """The resume from ``path``. ``stamper`` stamps the checkpoints that follow."""
 
-    def __init__(self, call: Call, path: str, chooser: Chooser, training: int, unsaved: Unsaved | None) -> None:
+    def __init__(self, call: Call, path: str, chooser: Chooser, stamper: Stamper) -> None:
         self.is_own = False
-        """Whether the checkpoint belongs to this very training, so that no user has accepted another result."""
+        """Whether this job's training wrote the checkpoint, or the option chose it. Only then may it be refused."""
         self._call = call
         self._trainer = call.trainer
         self._path = path
         self._chooser = chooser
-        self._training = training
-        self._unsaved = unsaved
+        self._stamper = stamper
         self._stack = ExitStack()
         self._results: dict[str, Any] = {}
         """The DataLoader and the sampler, by the name of the method that has returned them."""
         self._saved: Any = None
+        """The TrainerState as the checkpoint has it."""
         self._stamp: Stamp | None = None
-        self._is_corrected = False
-        self._is_evaluated = False
+        self._patience: Patience | None = None
         self._has_begun = False
         self._has_ended = False
-        self._has_skipped_pass = False
 
     @contextmanager
     def watch(self) -> Iterator[None]:
@@ -73,6 +67,11 @@ class Continuation:
             hook = BeginHook(before=self._restore_step, after=self._check)
             self._wrap(self._trainer.callback_handler, "on_train_begin", hook)
             yield
+
+    @property
+    def _needs_corrections(self) -> bool:
+        """Whether Trainer has loaded a checkpoint that gets the corrections. Without the option, only its own does."""
+        return self._saved is not None and (self.is_own or self._chooser is not Chooser.PROGRAM)
 
     def _wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
         self._stack.enter_context(wrap_method(owner, name, wrapper))
@@ -95,68 +94,73 @@ class Continuation:
             return
 
         self._saved = copy.copy(state)
+        # eval_on_start appends to the original.
+        self._saved.log_history = list(state.log_history)
         self._stamp = stamp
-        self.is_own = self._chooser is Chooser.OPTION or self._is_interrupted()
-        self._is_corrected = self.is_own or self._chooser is Chooser.AIDED_PROGRAM
-        if not self._is_corrected:
-            return
+        self.is_own = self._chooser is Chooser.OPTION or self._is_from_this_training()
+        if self._needs_corrections:
+            self._wrap(self._trainer.callback_handler, "on_epoch_begin", self._begin_epoch)
+            self._correct_data()
 
-        entries = (entry for entry in state.log_history if entry.get("step") == state.global_step)
-        self._is_evaluated = any(name.startswith("eval_") for entry in entries for name in entry)
-        self._wrap(self._trainer.callback_handler, "on_epoch_begin", self._begin_epoch)
-        self._wrap(self._trainer.callback_handler, "on_epoch_end", self._end_epoch)
-        self._stack.enter_context(ordering.keep_epoch())
-        if not positions.is_stream(state) and not self._trainer.args.ignore_data_skip:
-            ordering.replay_epochs(self._results.get("_get_train_sampler"), int(state.epoch or 0))
-            self._correct_place()
-
-    def _is_interrupted(self) -> bool:
-        if self._stamp is None or not self._stamp.is_interrupted(self._call.job, self._training):
+    def _is_from_this_training(self) -> bool:
+        args = self._trainer.args
+        if self._stamp is None or not self._stamp.is_from_interrupted(self._call.job, self._stamper.training_index):
             return False
-        # The next stage of a job may begin from the last checkpoint of one that the restart has skipped.
-        is_final = self._saved.global_step >= self._saved.max_steps
-        return not (is_final and positions.is_extended(self._trainer.args, self._saved))
 
-    def _correct_place(self) -> None:
-        """Let an old Trainer compute its place in the data from another step, until ``_restore_step``."""
-        loader = self._results.get("get_train_dataloader")
-        has_own_loop = self._trainer._inner_training_loop.__module__ != "transformers.trainer"
-        if not is_trainer_before(COUNTS_ALL_STEPS_SINCE) or has_own_loop or not hasattr(loader, "__len__"):
+        # A restart may skip a finished stage, which changes the index of the next one. That stage then shows by its
+        # own directory, or by extending the finished one.
+        is_next_stage = self._saved.global_step >= self._saved.max_steps and positions.is_extended(args, self._saved)
+        return is_in_directory(self._path, args.output_dir) and not is_next_stage
+
+    def _correct_data(self) -> None:
+        trainer = self._trainer
+        self._stack.enter_context(ordering.keep_epoch())
+        if trainer.args.ignore_data_skip:
             return
 
-        batches = len(loader)  # type: ignore[arg-type]
-        accumulation = self._trainer.args.gradient_accumulation_steps
-        step = int(positions.find_true_step(self._saved, batches, accumulation) + EPOCH_TOLERANCE * batches)
-        # Trainer loses at most one step in each epoch. A larger difference is due to another global batch size.
-        is_miscounted = abs(step - self._saved.global_step) <= (self._saved.epoch or 0)
-        if batches % accumulation and is_miscounted:
-            self._trainer.state.global_step = step
+        if positions.is_stream(self._saved):
+            empty_pass = EmptyPass(trainer, self._path, self._saved, self._stamp, self._stamper)
+            self._stack.enter_context(empty_pass.watch())
+        else:
+            ordering.replay_epochs(self._results.get("_get_train_sampler"), int(self._saved.epoch or 0))
+            # Trainer derives its place in the data from this step. _restore_step then undoes the change.
+            loader = self._results.get("get_train_dataloader")
+            trainer.state.global_step = positions.choose_data_step(trainer, loader, self._saved)
 
     # Around the program's on_train_begin
 
     def _restore_step(self) -> None:
-        if self._is_corrected and is_trainer_before(COUNTS_ALL_STEPS_SINCE):
+        if self._needs_corrections and positions.can_miscount():
             self._trainer.state.global_step = self._saved.global_step
             self._trainer._globalstep_last_logged = self._saved.global_step
 
     def _check(self) -> None:
-        if not self._is_corrected:
+        if not self._needs_corrections:
             return
-        has_stopped_early = any(patience.is_exhausted(*pair) for pair in self._list_counts())
-        self._has_ended = has_stopped_early or positions.has_reached_end(self._trainer, self._saved)
+        self._patience = self._find_patience()
+        has_stopped_early = self._patience is not None and self._patience.has_ended_training
+        self._has_ended = has_stopped_early or positions.has_all_steps(self._trainer, self._saved)
         if not self.is_own:
             return
 
-        self._check_unsaved()
-        if not self._has_ended:
-            self._check_batch_size()
-            if problem := differences.describe_later_pass(self._trainer.args, self._saved, self._stamp):
-                raise self._create_refusal(problem)
-
-    def _check_unsaved(self) -> None:
-        if self._unsaved is None or (self._has_ended and not self._unsaved.is_published):
+        self._check_unsaved(self._stamper.unsaved)
+        if self._has_ended:
             return
-        problem = differences.describe_unsaved(self._unsaved, self._saved, self._stamp)
+        self._check_batch_size()
+        if problem := differences.describe_later_pass(self._trainer, self._saved, self._stamp):
+            raise self._create_refusal(problem)
+
+    def _find_patience(self) -> Patience | None:
+        """Return None if the user asks for more training than the checkpoint's, and so wants new patience."""
+        args = self._trainer.args
+        patience = Patience(self._saved, evaluations.count_extra(args, self._saved, self._stamp))
+        continues_after_stop = patience.has_ended_training and not self.is_own
+        return None if continues_after_stop or positions.is_extended(args, self._saved) else patience
+
+    def _check_unsaved(self, unsaved: UnsavedWeights | None) -> None:
+        if unsaved is None or (self._has_ended and not unsaved.is_part_of_model):
+            return
+        problem = differences.describe_unsaved(self._trainer.args, unsaved, self._saved, self._stamp)
         if problem is None:
             return
 
@@ -179,13 +183,6 @@ class Continuation:
     def _create_refusal(self, problem: str) -> FatalCannotResumeError:
         return FatalCannotResumeError(f"cannot resume from {self._path}: {problem}")
 
-    def _list_counts(self) -> list[tuple[Any, int]]:
-        """Return the counts of early stopping that continue. A user who asks for more training wants new patience."""
-        if positions.is_extended(self._trainer.args, self._saved):
-            return []
-        counts = list(patience.list_counts(self._trainer.callback_handler.callbacks, self._saved))
-        return [pair for pair in counts if self.is_own or not patience.is_exhausted(*pair)]
-
     # In the resumed epoch
 
     def _begin_epoch(self, on_epoch_begin: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -194,53 +191,18 @@ class Continuation:
         self._has_begun = True
 
         trainer = self._trainer
-        # This must follow eval_on_start.
-        patience.restore_counts(self._list_counts(), trainer.control)
-        if not self._has_ended and self._lacks_evaluation():
-            self._evaluate()
+        # Any earlier, the evaluation of eval_on_start would change the count.
+        if self._patience is not None:
+            self._patience.restore(trainer)
+        if not self._has_ended and evaluations.is_omitted(trainer.args, self._saved, self._stamp):
+            evaluations.make_omitted(self._call, self._path, self._stack)
             self._has_ended = trainer.control.should_training_stop
         if not self._has_ended:
             return on_epoch_begin(*args, **kwargs)
 
-        # Trainer takes a step before it checks for the end, so give it no batch.
+        # Trainer takes a step before it checks for the end, so give it an epoch without a batch or an event.
         self._wrap(trainer, "get_batch_samples", lambda *args, **kwargs: ([], None))
         self._wrap(trainer, "_maybe_log_save_evaluate", lambda *args, **kwargs: None)
+        self._wrap(trainer.callback_handler, "on_epoch_end", lambda *args, **kwargs: trainer.control)
         trainer.control.should_training_stop = True
         return trainer.control
-
-    def _lacks_evaluation(self) -> bool:
-        """Return whether the save preceded its epoch's evaluation, whose metric steers the training."""
-        args = self._trainer.args
-        epoch = self._saved.epoch or 0
-        is_due = args.eval_strategy == "epoch" and epoch % 1 == 0 and epoch >= (args.eval_delay or 0)
-        is_saved_at_step = args.save_strategy in ("steps", "no")
-        return is_due and is_saved_at_step and args.metric_for_best_model is not None and not self._is_evaluated
-
-    def _evaluate(self) -> None:
-        trainer = self._trainer
-        # The evaluation draws random numbers, so Trainer must not load their state again after it.
-        trainer._load_rng_state(self._path)
-        self._wrap(trainer, "_load_rng_state", lambda *args, **kwargs: None)
-
-        metrics = trainer._evaluate(None, self._call.ignored_keys)
-        if hasattr(trainer, "_determine_best_metric"):
-            trainer._determine_best_metric(metrics=metrics, trial=None)
-
-    def _end_epoch(self, on_epoch_end: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        trainer = self._trainer
-        if self._has_ended:
-            return trainer.control
-
-        # The checkpoint ended a pass. If the next one is empty too, Trainer is right to stop.
-        is_empty = positions.is_stream(self._saved) and trainer.state.global_step == self._saved.global_step
-        if not is_empty or self._has_skipped_pass:
-            return on_epoch_end(*args, **kwargs)
-        self._has_skipped_pass = True
-
-        # Before 4.57, Trainer would take this for the end of all data, and report a success.
-        trainer.control.should_training_stop = False
-        trainer._load_rng_state(self._path)
-        control = on_epoch_end(*args, **kwargs)
-        if self._is_evaluated and trainer.args.eval_strategy == "epoch":
-            control.should_evaluate = False
-        return control

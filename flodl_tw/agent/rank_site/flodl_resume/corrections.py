@@ -22,7 +22,7 @@ from .stamps import Stamper
 from .unsaved import find_unsaved
 from .wrapping import BeginHook, wrap_method
 
-OPTION_ADVICE = "With --auto-resume, restarts do that by themselves"
+DEFAULT_ADVICE = "pass get_last_checkpoint(output_dir) as resume_from_checkpoint, or pass none and use --auto-resume"
 
 
 class History:
@@ -30,6 +30,7 @@ class History:
 
     def __init__(self) -> None:
         self.trainings = 0
+        """The number of those that have returned. After an error, the program may try the same training again."""
         self.has_announced_rewind = False
         self.refusal = ""
 
@@ -42,7 +43,8 @@ class History:
 history = History()
 
 
-def run_unaided(call: Call) -> Any:
+def run_corrected(call: Call) -> Any:
+    """Train from the checkpoint that the program has chosen, if any."""
     history.repeat_refusal()
     with Corrections(call, find_named_path(call.trainer.args.output_dir, call.named)).apply():
         return call.train(call.named)
@@ -61,7 +63,7 @@ class Corrections:
         path: str | None,
         chooser: Chooser = Chooser.PROGRAM,
         gather: Callable[[Any], list[Any]] | None = None,
-        advice: str = OPTION_ADVICE,
+        advice: str = DEFAULT_ADVICE,
     ) -> None:
         self._call = call
         self._trainer = call.trainer
@@ -75,12 +77,13 @@ class Corrections:
     def apply(self) -> Iterator[None]:
         try:
             with ExitStack() as stack:
-                # A search draws new values after a restart.
+                # A restarted search tries other hyperparameters, so its trials never continue earlier ones.
                 if is_recognized(self._trainer) and not self._call.is_search:
                     self._follow_training(stack)
                 if self._path:
                     self._complete_load(stack, self._path)
                 yield
+            history.trainings += 1
         except FatalCannotResumeError as error:
             history.refusal = str(error)
             raise
@@ -102,7 +105,7 @@ class Corrections:
         def check() -> None:
             until_loaded.close()
             if self._gather is None:
-                restorer.check_alone(is_own=self._is_own)
+                restorer.check_alone(is_same_model=self._is_own)
             else:
                 restorer.check_together(self._gather)
 
@@ -111,18 +114,15 @@ class Corrections:
     def _follow_training(self, stack: ExitStack) -> None:
         trainer = self._trainer
         job = self._call.job
-        training = history.trainings
-        unsaved = find_unsaved(trainer, self._path)
-        stamper = Stamper(trainer, job, training, unsaved)
-        stack.enter_context(wrap_method(trainer, "_save_checkpoint", stamper.save))
+        stamper = Stamper(trainer, job, history.trainings, find_unsaved(trainer, self._path))
+        stack.enter_context(stamper.watch())
 
         rewind = None
         if job.is_restart and self._chooser is not Chooser.OPTION:
-            rewind = Rewind(trainer, job, training)
+            rewind = Rewind(trainer, job, history.trainings)
             stack.enter_context(rewind.watch())
 
         def begin() -> None:
-            history.trainings += 1
             if rewind is not None:
                 rewind.begin()
                 self._announce_rewind(rewind)
@@ -130,10 +130,8 @@ class Corrections:
 
         stack.enter_context(wrap_method(trainer.callback_handler, "on_train_begin", BeginHook(before=begin)))
         if self._path:
-            # Its wrapper must run before the one above, which reads the step.
-            self._continuation = Continuation(
-                self._call, os.path.realpath(self._path), self._chooser, training, unsaved
-            )
+            # A later wrapper runs first. This one must, because it restores the step that ``begin`` reads.
+            self._continuation = Continuation(self._call, os.path.realpath(self._path), self._chooser, stamper)
             stack.enter_context(self._continuation.watch())
 
     def _announce_rewind(self, rewind: Rewind) -> None:
@@ -147,6 +145,5 @@ class Corrections:
             announce(
                 self._trainer.args,
                 f"warning: the job is starting over from step {self._trainer.state.global_step}, although it had saved "
-                f"{path}, which is kept until training passes it. "
-                f"To resume instead, pass that path to Trainer.train as resume_from_checkpoint. {self._advice}",
+                f"{path}, which is kept until training passes it. To resume instead, {self._advice}",
             )

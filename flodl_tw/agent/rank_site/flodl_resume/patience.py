@@ -6,7 +6,6 @@ subclass that has other arguments.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 from .checkpoints import has_stopped_early
@@ -14,25 +13,36 @@ from .checkpoints import has_stopped_early
 COUNTER = "early_stopping_patience_counter"
 
 
-def list_counts(callbacks: list[Any], saved: Any) -> Iterator[tuple[Any, int]]:
-    """Yield each EarlyStoppingCallback with its count in the TrainerState ``saved``."""
-    for name, states in saved.stateful_callbacks.items():
-        namesakes = [each for each in callbacks if type(each).__name__ == name and hasattr(each, COUNTER)]
-        # If a class has several callbacks, each save appends their states to a list.
-        latest = states[-len(namesakes) :] if isinstance(states, list) else [states]
-        for callback, state in zip(namesakes, latest):  # noqa: B905  This must run on Python 3.8.
-            count = state.get("attributes", {}).get(COUNTER)
-            if isinstance(count, int):
-                yield callback, count
+class Patience:
+    """The EarlyStoppingCallbacks in the TrainerState ``saved``, without the last ``extra_evaluations`` that they saw.
 
+    Only ``restore`` looks at the program's callbacks, because some ranks may lack them.
+    """
 
-def is_exhausted(callback: Any, count: int) -> bool:
-    return has_stopped_early({**vars(callback), COUNTER: count})
+    def __init__(self, saved: Any, extra_evaluations: int) -> None:
+        self._states: dict[str, list[dict[str, Any]]] = {}
+        for name, states in saved.stateful_callbacks.items():
+            # If a class has several callbacks, each save appends their states to a list.
+            for state in states if isinstance(states, list) else [states]:
+                values = {**state.get("args", {}), **state.get("attributes", {})}
+                if isinstance(values.get(COUNTER), int):
+                    values[COUNTER] = max(values[COUNTER] - extra_evaluations, 0)
+                    self._states.setdefault(name, []).append(values)
 
+        control = saved.stateful_callbacks.get("TrainerControl", {})
+        self._was_stopping = bool(control.get("args", {}).get("should_training_stop"))
 
-def restore_counts(counts: list[tuple[Any, int]], control: Any) -> None:
-    for callback, count in counts:
-        if has_stopped_early(vars(callback)):
-            # eval_on_start has counted an evaluation that an undisturbed run does not make.
-            control.should_training_stop = False
-        setattr(callback, COUNTER, count)
+    @property
+    def has_ended_training(self) -> bool:
+        # A subclass may overrule the count, for example during a warm-up.
+        return self._was_stopping and any(has_stopped_early(states[-1]) for states in self._states.values())
+
+    def restore(self, trainer: Any) -> None:
+        for name, states in self._states.items():
+            callbacks = [each for each in trainer.callback_handler.callbacks if type(each).__name__ == name]
+            for callback, state in zip(reversed(callbacks), reversed(states)):  # noqa: B905  For Python 3.8.
+                setattr(callback, COUNTER, state[COUNTER])
+
+        if self._states and trainer.args.eval_on_start:
+            # That evaluation cannot improve on the best one, and may have used up the patience.
+            trainer.control.should_training_stop = False

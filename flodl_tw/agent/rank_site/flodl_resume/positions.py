@@ -15,6 +15,8 @@ from .versions import is_trainer_before
 
 COUNTS_SHORT_STEP_SINCE = (4, 52)
 """Earlier versions of Trainer take an epoch's short last step, but omit it from the length of an epoch."""
+COUNTS_ALL_STEPS_SINCE = (4, 57)
+"""Earlier versions omit that step from a resumed epoch, which misleads the next resume."""
 
 
 def get_global_batch_size(trainer: Any) -> int:
@@ -33,11 +35,29 @@ def is_stream(state: Any) -> bool:
     return bool(state.num_train_epochs == sys.maxsize)
 
 
-def find_true_step(saved: Any, batches: int, accumulation: int) -> float:
+def find_data_step(saved: Any, batches: int, accumulation: int) -> float:
     """Return the ``global_step`` from which Trainer would find its place in an epoch of this many batches."""
     rounding = math.floor if is_trainer_before(COUNTS_SHORT_STEP_SINCE) else math.ceil
     epoch, fraction = divmod(saved.epoch or 0, 1)
     return float(epoch * max(rounding(batches / accumulation), 1) + fraction * batches / accumulation)
+
+
+def can_miscount() -> bool:
+    return is_trainer_before(COUNTS_ALL_STEPS_SINCE)
+
+
+def choose_data_step(trainer: Any, loader: Any, saved: Any) -> int:
+    """Return the step that leads Trainer to the saved place. It differs from the true one only after a miscount."""
+    has_own_loop = getattr(trainer._inner_training_loop, "__module__", None) != "transformers.trainer"
+    if not can_miscount() or has_own_loop or not hasattr(loader, "__len__"):
+        return int(saved.global_step)
+
+    batches = len(loader)
+    accumulation = trainer.args.gradient_accumulation_steps
+    step = int(find_data_step(saved, batches, accumulation) + EPOCH_TOLERANCE * batches)
+    # Trainer loses at most one step in each epoch. A larger difference is due to another global batch size.
+    is_miscounted = abs(step - saved.global_step) <= (saved.epoch or 0)
+    return step if batches % accumulation and is_miscounted else int(saved.global_step)
 
 
 def is_extended(args: Any, saved: Any) -> bool:
@@ -47,7 +67,7 @@ def is_extended(args: Any, saved: Any) -> bool:
     return bool(math.ceil(args.num_train_epochs) > saved.num_train_epochs)
 
 
-def has_reached_end(trainer: Any, saved: Any) -> bool:
+def has_all_steps(trainer: Any, saved: Any) -> bool:
     """Return whether the checkpoint has all the steps that the program asks for."""
     max_steps = trainer.state.max_steps
     if trainer.args.max_steps > 0 or max_steps == saved.max_steps:
@@ -59,10 +79,12 @@ def has_reached_end(trainer: Any, saved: Any) -> bool:
 def has_finished(trainer: Any) -> bool:
     """Return False while training is under way, or if anything but its length or early stopping has ended it."""
     callbacks = [getattr(callback, "__dict__", {}) for callback in trainer.callback_handler.callbacks]
-    return trainer.state.global_step >= trainer.state.max_steps or any(map(has_stopped_early, callbacks))
+    if trainer.state.global_step >= trainer.state.max_steps:
+        return True
+    return any(map(has_stopped_early, callbacks)) and bool(trainer.control.should_training_stop)
 
 
-def has_run_out(state: Any, control: Any) -> bool:
+def is_ending_short(state: Any, control: Any) -> bool:
     """Return whether the epoch that is ending is the last, although it has fewer steps than Trainer had planned."""
     is_last = math.ceil(state.epoch or 0) >= state.num_train_epochs
     return is_last and not control.should_training_stop

@@ -74,7 +74,7 @@ class Restorer:
             self._failure = error.with_traceback(None)
             return result
         if count:
-            announce(self._trainer.args, f"loaded the renamed tensors that Trainer had skipped ({count:,})")
+            announce(self._trainer.args, f"loaded the renamed tensors that Trainer had skipped, {count:,} in all")
         return result
 
     def check_together(self, gather: Callable[[Any], list[Any]]) -> None:
@@ -87,14 +87,14 @@ class Restorer:
             kind = PermanentCannotResumeError if all(each for _, each in results) else CannotResumeError
             raise kind(f"{self._describe(failures[0])}. {REMEDY}")
 
-    def check_alone(self, *, is_own: bool) -> None:
+    def check_alone(self, *, is_same_model: bool) -> None:
         """Raise an error if the load has failed on this rank, unless the names may differ on purpose."""
         if self._failure is None:
             return
         problem = self._describe(repr(self._failure))
         if not self._is_permanent:
             raise CannotResumeError(problem)
-        if is_own:
+        if is_same_model:
             raise FatalCannotResumeError(f"{problem}. {REMEDY}")
         # The model may have another head than the checkpoint, and rules for renaming that this module does not know.
         announce(self._trainer.args, f"warning: {problem}")
@@ -113,7 +113,7 @@ def load_best_model(trainer: Any, load: Callable[..., Any], /, *args: Any, **kwa
     result = restorer.load(load, *args, **kwargs)
     # Rank 0 may have returned from ``train``, and removed the checkpoints.
     if trainer.args.should_save or os.path.exists(trainer.state.best_model_checkpoint):
-        restorer.check_alone(is_own=True)
+        restorer.check_alone(is_same_model=True)
     return result
 
 

@@ -15,10 +15,12 @@ from .stamps import Stamp, read_stamp
 from .wrapping import wrap_method
 
 
-def find_furthest(directory: str, job: Job, training: int, start_step: int) -> Stamp | None:
+def find_furthest(directory: str, job: Job, training_index: int, start_step: int) -> Stamp | None:
     """Return the stamp of the furthest checkpoint after ``start_step`` that this job's restart has left behind."""
     later = [step for step in reversed(list_steps(directory)) if step > start_step]
-    return next((stamp for stamp in _read_stamps(directory, later) if stamp.is_interrupted(job, training)), None)
+    return next(
+        (stamp for stamp in _read_stamps(directory, later) if stamp.is_from_interrupted(job, training_index)), None
+    )
 
 
 def _read_stamps(directory: str, steps: list[int]) -> Iterator[Stamp]:
@@ -33,12 +35,12 @@ def _read_stamps(directory: str, steps: list[int]) -> Iterator[Stamp]:
 class Rewind:
     """One training in a restart. Only the ranks that write checkpoints know the furthest one."""
 
-    def __init__(self, trainer: Any, job: Job, training: int) -> None:
+    def __init__(self, trainer: Any, job: Job, training_index: int) -> None:
         self.furthest: Stamp | None = None
         self.directory = os.path.realpath(trainer.args.output_dir)
         self._trainer = trainer
         self._job = job
-        self._training = training
+        self._training_index = training_index
 
     @contextmanager
     def watch(self) -> Iterator[None]:
@@ -50,13 +52,13 @@ class Rewind:
         if self._trainer.args.should_save:
             with suppress(OSError):
                 self.furthest = find_furthest(
-                    self.directory, self._job, self._training, self._trainer.state.global_step
+                    self.directory, self._job, self._training_index, self._trainer.state.global_step
                 )
 
     def is_announced(self) -> bool:
         """Return whether an earlier round has reported that the job goes back."""
         stamps = _read_stamps(self.directory, list_steps(self.directory))
-        return any(stamp.has_announced_rewind and stamp.precedes(self._job) for stamp in stamps)
+        return any(stamp.has_announced_rewind and stamp.is_from_earlier_run(self._job) for stamp in stamps)
 
     def _save(self, save_checkpoint: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if self.furthest is not None and self.furthest.step == self._trainer.state.global_step:
@@ -72,7 +74,7 @@ class Rewind:
 
         is_passed = self._trainer.state.global_step > self.furthest.step
         # A warm-up in the same directory may finish before that training has begun again.
-        is_superseded = self.furthest.training == self._training and has_finished(self._trainer)
+        is_superseded = self.furthest.training_index == self._training_index and has_finished(self._trainer)
         if is_passed or is_superseded:
             return Plan(expendable=[self.furthest.step])
         return Plan(spared=[self.furthest.step])

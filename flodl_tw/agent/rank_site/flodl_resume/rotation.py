@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Collection
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -25,43 +25,38 @@ class Plan(NamedTuple):
     """These are deleted before any other."""
 
 
-def wrap_rotation(trainer: Any, wrapper: Callable[..., Any]) -> AbstractContextManager[None]:
-    # transformers 5.2 has turned the methods into functions.
-    if hasattr(trainer, "_rotate_checkpoints"):
-        return wrap_method(trainer, "_rotate_checkpoints", wrapper)
-    return wrap_method(sys.modules["transformers.trainer"], "rotate_checkpoints", wrapper)
+@contextmanager
+def steer_rotation(trainer: Any, make_plan: Callable[[], Plan | None]) -> Iterator[None]:
+    """Make each deletion follow a new plan. Without a plan, Trainer is left alone."""
+    wrapper = partial(_list_checkpoints, trainer, make_plan)
+    with ExitStack() as stack:
+        stack.enter_context(wrap_method(trainer, "_sorted_checkpoints", wrapper))
+        # From transformers 5.2 on, it is a function. Trainer's own module calls it at the end of a training.
+        for module in ("transformers.trainer_utils", "transformers.trainer"):
+            stack.enter_context(wrap_method(sys.modules.get(module), "sort_checkpoints", wrapper))
+        yield
 
 
-def _wrap_listing(trainer: Any, wrapper: Callable[..., Any]) -> AbstractContextManager[None]:
-    if hasattr(trainer, "_sorted_checkpoints"):
-        return wrap_method(trainer, "_sorted_checkpoints", wrapper)
-    return wrap_method(sys.modules["transformers.trainer_utils"], "sort_checkpoints", wrapper)
-
-
-def steer_rotation(trainer: Any, make_plan: Callable[[], Plan | None]) -> AbstractContextManager[None]:
-    """Return a context in which each save follows a new plan. Without a plan, Trainer is left alone."""
-
-    def rotate(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        plan = make_plan()
-        if plan is None:
-            return original(*args, **kwargs)
-        with _wrap_listing(trainer, partial(_list_checkpoints, trainer, plan)):
-            return original(*args, **kwargs)
-
-    return wrap_rotation(trainer, rotate)
-
-
-def _list_checkpoints(trainer: Any, plan: Plan, sort: Callable[..., Any], /, *args: Any, **kwargs: Any) -> list[str]:
+def _list_checkpoints(
+    trainer: Any, make_plan: Callable[[], Plan | None], sort: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    paths = sort(*args, **kwargs)
+    plan = make_plan()
+    if plan is None:
+        return paths
     directory = os.path.realpath(trainer.args.output_dir)
 
     def is_among(path: str, steps: Collection[int]) -> bool:
         parent, name = os.path.split(path)
         return name in {f"checkpoint-{step}" for step in steps} and os.path.realpath(parent) == directory
 
-    def get_priority(path: str) -> tuple[bool, bool, bool]:
+    def get_priority(path: str) -> int:
+        """Return a higher number for a checkpoint that is kept longer."""
+        if is_among(path, [trainer.state.global_step]):
+            return 3
         # Before transformers 5.2, only its place near the end protects the best checkpoint.
-        is_best = path == os.path.normpath(trainer.state.best_model_checkpoint or "")
-        return is_among(path, [trainer.state.global_step]), is_best, not is_among(path, plan.expendable)
+        if path == os.path.normpath(trainer.state.best_model_checkpoint or ""):
+            return 2
+        return 0 if is_among(path, plan.expendable) else 1
 
-    counted = [path for path in sort(*args, **kwargs) if not is_among(path, plan.spared)]
-    return sorted(counted, key=get_priority)
+    return sorted((path for path in paths if not is_among(path, plan.spared)), key=get_priority)

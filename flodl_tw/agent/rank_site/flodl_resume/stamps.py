@@ -9,12 +9,14 @@ not do: clocks differ, a copy gets a new time, and Slurm does not tell a requeue
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
 from .job import Job
 from .positions import get_global_batch_size
-from .unsaved import Unsaved
+from .unsaved import UnsavedWeights
+from .wrapping import wrap_method
 
 FORMAT = 1
 KEY = "flodl_tw"
@@ -25,28 +27,32 @@ class Stamp(NamedTuple):
     round: int
     slurm_job: str
     requeues: int
-    training: int
-    """The number of trainings that the program had begun before this one."""
+    training_index: int
+    """The number of trainings that the program had completed before this one."""
     step: int
-    """Without flodl-tw, Trainer copies a stamp that it has loaded into its later checkpoints."""
+    """The checkpoint's step. Without flodl-tw, Trainer copies a stamp that it has loaded into later checkpoints."""
     global_batch_size: int
+    follows_epoch_end: bool
+    """Whether Trainer had called ``on_epoch_end`` since the step. It also does so if training stops within an epoch."""
     ends_pass: bool
-    """Whether the DataLoader had yielded its last batch."""
+    """Whether the DataLoader is known to have yielded its last batch."""
+    uncounted_passes: int
+    """The number of passes over a dataset without a length that resumes have dropped from Trainer's ``epoch``."""
     unsaved_checksum: int | None
-    """That of the weights which the training changes, and Trainer does not save."""
+    """Rank 0's checksum of the weights that the training changes, and Trainer does not save."""
     has_announced_rewind: bool
     """Whether the job had already said that its restarts go back."""
 
-    def precedes(self, job: Job) -> bool:
+    def is_from_earlier_run(self, job: Job) -> bool:
         """Return whether this job wrote the checkpoint before its latest restart or requeue."""
         is_restarted = self.job == job.id and self.round < job.round
         # One allocation may run several launches.
         is_requeued = self.slurm_job == job.slurm_job and self.requeues < job.requeues
         return is_restarted or is_requeued
 
-    def is_interrupted(self, job: Job, training: int) -> bool:
-        """Return whether the checkpoint is this job's, and not from a training that has since run again."""
-        return self.precedes(job) and self.training >= training
+    def is_from_interrupted(self, job: Job, training_index: int) -> bool:
+        """Return whether it is from an earlier run, and from a training that this run has not completed again."""
+        return self.is_from_earlier_run(job) and self.training_index >= training_index
 
 
 def read_stamp(state: dict[str, Any]) -> Stamp | None:
@@ -57,7 +63,7 @@ def read_stamp(state: dict[str, Any]) -> Stamp | None:
         is_valid = values["format"] == FORMAT and stamp.step == state["global_step"]
     except (KeyError, TypeError):
         return None
-    numbers = (stamp.round, stamp.requeues, stamp.training, stamp.global_batch_size)
+    numbers = (stamp.round, stamp.requeues, stamp.training_index, stamp.global_batch_size, stamp.uncounted_passes)
     return stamp if is_valid and all(isinstance(number, int) for number in numbers) else None
 
 
@@ -69,39 +75,59 @@ def take_stamp(state: Any) -> Stamp | None:
 
 
 class Stamper:
-    """Stamps the checkpoints of one training. The state has the stamp only while Trainer saves it."""
+    """Stamps the checkpoints of one training."""
 
-    def __init__(self, trainer: Any, job: Job, training: int, unsaved: Unsaved | None) -> None:
+    def __init__(self, trainer: Any, job: Job, training_index: int, unsaved: UnsavedWeights | None) -> None:
+        self.training_index = training_index
+        self.unsaved = unsaved
+        self.uncounted_passes = 0
         self.has_announced_rewind = False
         self._trainer = trainer
         self._job = job
-        self._training = training
-        self._unsaved = unsaved
+        self._epoch_end_step: int | None = None
+        self._pass_end_step: int | None = None
 
-    def save(self, save_checkpoint: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Wrap ``Trainer._save_checkpoint``."""
-        if not self._trainer.args.should_save:
-            return save_checkpoint(*args, **kwargs)
+    @contextmanager
+    def watch(self) -> Iterator[None]:
+        trainer = self._trainer
+        with ExitStack() as stack:
+            stack.enter_context(wrap_method(trainer, "_save_checkpoint", self._save))
+            stack.enter_context(wrap_method(trainer.callback_handler, "on_epoch_end", self._end_epoch))
+            # The stamp stays until then, because a callback may write a checkpoint's state again.
+            stack.callback(lambda: take_stamp(trainer.state))
+            yield
 
-        states = self._trainer.state.stateful_callbacks
-        states[KEY] = {"args": {}, "attributes": {"format": FORMAT, **self._create()._asdict()}}
-        try:
-            return save_checkpoint(*args, **kwargs)
-        finally:
-            states.pop(KEY, None)
+    def _end_epoch(self, on_epoch_end: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        control = self._trainer.control
+        self._epoch_end_step = self._trainer.state.global_step
+        if not control.should_training_stop and not control.should_epoch_stop:
+            self._pass_end_step = self._epoch_end_step
+        return on_epoch_end(*args, **kwargs)
+
+    def _save(self, save_checkpoint: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if self._trainer.args.should_save:
+            attributes = {"format": FORMAT, **self._create()._asdict()}
+            self._trainer.state.stateful_callbacks[KEY] = {"args": {}, "attributes": attributes}
+        return save_checkpoint(*args, **kwargs)
 
     def _create(self) -> Stamp:
         trainer = self._trainer
         job = self._job
+        step = int(trainer.state.global_step)
+        # Only accelerate's DataLoaders have this attribute.
+        is_exhausted = getattr(trainer.callback_handler.train_dataloader, "end_of_dataloader", None) is True
+        is_whole_epoch = bool((trainer.state.epoch or 0) % 1 == 0)
         return Stamp(
             job.id,
             job.round,
             job.slurm_job,
             job.requeues,
-            self._training,
-            int(trainer.state.global_step),
+            self.training_index,
+            step,
             get_global_batch_size(trainer),
-            getattr(trainer.callback_handler.train_dataloader, "end_of_dataloader", None) is True,
-            None if self._unsaved is None else self._unsaved.compute_checksum(),
-            self.has_announced_rewind,
+            follows_epoch_end=step == self._epoch_end_step,
+            ends_pass=step == self._pass_end_step or is_exhausted or is_whole_epoch,
+            uncounted_passes=self.uncounted_passes,
+            unsaved_checksum=None if self.unsaved is None else self.unsaved.compute_checksum(),
+            has_announced_rewind=self.has_announced_rewind,
         )

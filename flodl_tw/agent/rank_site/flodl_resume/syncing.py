@@ -8,13 +8,13 @@ from __future__ import annotations
 import errno
 import os
 import re
+import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
 from .checkpoints import get_path
-from .rotation import wrap_rotation
 from .wrapping import wrap_method
 
 _RANK = re.compile(r"(?:^rng_state_|^__|rank_?)([0-9]+)")
@@ -35,10 +35,12 @@ class Syncer:
     @contextmanager
     def watch(self) -> Iterator[None]:
         trainer = self._trainer
-        if trainer.args.save_total_limit != 1:
-            yield
-            return
-        with wrap_rotation(trainer, self._defer), wrap_method(trainer.callback_handler, "on_save", self._end_save):
+        with ExitStack() as stack:
+            if trainer.args.save_total_limit == 1:
+                stack.enter_context(wrap_method(trainer.callback_handler, "on_save", self._end_save))
+                stack.enter_context(wrap_method(trainer, "_rotate_checkpoints", self._defer))
+                # From transformers 5.2 on, it is a function.
+                stack.enter_context(wrap_method(sys.modules["transformers.trainer"], "rotate_checkpoints", self._defer))
             yield
 
     def _defer(self, rotate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:

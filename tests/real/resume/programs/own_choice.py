@@ -8,6 +8,7 @@ It has the files and the faults of ``unaware.py``. These keys of CASE are all op
     rows        the size of the dataset
     scores      the metric at each step
     patience    that of an EarlyStoppingCallback
+    stop_step   the step after which a callback saves and stops, once
     features    the names of the optional behaviours below
 """
 
@@ -33,9 +34,14 @@ WORLD_SIZE = int(os.environ["WORLD_SIZE"])
 class Stream(IterableDataset):
     def __init__(self, rows):
         self.rows = rows
+        self.epoch = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
 
     def __iter__(self):
-        return iter(self.rows)
+        order = torch.randperm(len(self.rows), generator=torch.Generator().manual_seed(self.epoch))
+        return (self.rows[index] for index in order)
 
 
 class RepeatSampler(Sampler):
@@ -71,7 +77,51 @@ class SoftmaxLoss(torch.nn.Module):
         self.classifier = torch.nn.Linear(2, 2)
 
 
+class MinimumSteps(transformers.EarlyStoppingCallback):
+    def on_evaluate(self, args, state, control, **kwargs):
+        super().on_evaluate(args, state, control, **kwargs)
+        control.should_training_stop &= state.global_step >= 12
+
+
+class Steering(transformers.TrainerCallback):
+    """The callbacks with which programs change Trainer's flow."""
+
+    def on_step_end(self, args, state, control, **kwargs):
+        if state.global_step == CASE.get("stop_step") and not Path("stopped").exists():
+            control.should_save = control.should_training_stop = True
+            Path("stopping").touch()
+
+    def on_epoch_end(self, args, state, control, **kwargs):
+        if "evaluates-even-epochs" in FEATURES and state.epoch % 2:
+            control.should_evaluate = False
+
+    def on_evaluate(self, args, state, control, **kwargs):
+        if "stops-on-rank-0" in FEATURES:
+            decision = [control.should_training_stop]
+            dist.broadcast_object_list(decision)
+            (control.should_training_stop,) = decision
+
+    def on_save(self, args, state, control, **kwargs):
+        if "rewrites-state" in FEATURES:
+            state.save_to_json(f"{args.output_dir}/checkpoint-{state.global_step}/trainer_state.json")
+        if "exits-after-save" in FEATURES and Path("stopping").exists():
+            exit_for_requeue()
+
+
+def exit_for_requeue():
+    os.rename("stopping", "stopped")
+    sys.exit(143)
+
+
 class Trainer(transformers.Trainer):
+    if "loss-weights" in FEATURES:
+        __module__ = "sentence_transformers.trainer"
+
+    if "seeks" in FEATURES:
+
+        def get_resumed_dataloader(self, dataloader, num_batches):
+            return super().get_resumed_dataloader(dataloader, num_batches % 5)
+
     def _get_train_sampler(self, *args):
         if "repeat-sampler" in FEATURES:
             return RepeatSampler(len(self.train_dataset))
@@ -82,6 +132,8 @@ class Trainer(transformers.Trainer):
         if "batch-sampler" in FEATURES:
             sampler = EpochBatchSampler(range(len(rows)), 2, drop_last=False)
             return self.accelerator.prepare(DataLoader(rows, batch_sampler=sampler))
+        if "plain-loader" in FEATURES:
+            return DataLoader(rows, batch_size=2)
         if "own-loader" in FEATURES:
             return self.accelerator.prepare(DataLoader(rows, batch_size=4 // WORLD_SIZE))
         return super().get_train_dataloader()
@@ -101,14 +153,14 @@ class SideWeights(transformers.TrainerCallback):
 
     def on_train_begin(self, args, state, control, **kwargs):
         if "restores-side-weights" in FEATURES and state.global_step:
-            self.module.load_state_dict(torch.load(f"out/checkpoint-{state.global_step}/side.pt"))
+            self.module.load_state_dict(torch.load(f"out/checkpoint-{state.global_step}/side-{RANK}.pt"))
 
     def on_step_end(self, args, state, control, **kwargs):
         for parameter in self.module.parameters():
-            parameter.data += 1
+            parameter.data += 1 + RANK
 
     def on_save(self, args, state, control, **kwargs):
-        torch.save(self.module.state_dict(), f"out/checkpoint-{state.global_step}/side.pt")
+        torch.save(self.module.state_dict(), f"out/checkpoint-{state.global_step}/side-{RANK}.pt")
 
 
 class Copier(transformers.TrainerCallback):
@@ -160,7 +212,7 @@ def create_arguments(overrides):
         values |= {"train_sampling_strategy": "group_by_length"} if has_strategy else {"group_by_length": True}
     if "keeps-batch" in FEATURES:
         values["gradient_accumulation_steps"] = 2 // WORLD_SIZE
-    return transformers.TrainingArguments("out", **values)
+    return transformers.TrainingArguments(**{"output_dir": "out", **values})
 
 
 def create_trainer(index, overrides):
@@ -179,13 +231,15 @@ def create_trainer(index, overrides):
     data = Stream(rows) if "stream" in FEATURES else rows
     trainer = Trainer(model, arguments, train_dataset=data, eval_dataset=rows[:2], compute_metrics=compute_metrics)
     trainer.add_callback(unaware.Observer(index))
-    if "patience" in CASE:
-        trainer.add_callback(transformers.EarlyStoppingCallback(CASE["patience"]))
+    if "patience" in CASE and not (RANK and "stops-on-rank-0" in FEATURES):
+        kind = MinimumSteps if "minimum-steps" in FEATURES else transformers.EarlyStoppingCallback
+        trainer.add_callback(kind(CASE["patience"]))
+    trainer.add_callback(Steering())
     if "synced-reference" in FEATURES:
         trainer.ref_model = copy.deepcopy(model)
         arguments.sync_ref_model = True
         trainer.add_callback(SideWeights(trainer.ref_model))
-    if "softmax-loss" in FEATURES:
+    if "loss-weights" in FEATURES:
         trainer.loss = SoftmaxLoss()
         trainer.add_callback(SideWeights(trainer.loss))
     if "copies" in FEATURES:
@@ -223,8 +277,12 @@ def main():
     Path(f"wrapped-{RANK}").write_text(str(hasattr(transformers.Trainer.train, "flodl_tw_resumes")))
 
     for index, overrides in enumerate(CASE.get("trainings", [{}])):
+        if "skips-finished" in FEATURES and Path(f"model-{index}").exists():
+            continue
         trainer = create_trainer(index, overrides)
         train(trainer)
+        if Path("stopping").exists():
+            exit_for_requeue()
         unaware.inject("trained", index)
         if RANK == 0:
             Path(f"model-{index}").write_text(unaware.compute_digest(trainer))

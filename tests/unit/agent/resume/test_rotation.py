@@ -65,7 +65,7 @@ class FurthestTests(ChoiceTestCase):
         self.assertEqual([self.find(), self.find(6), self.find(9)], [9, 9, None])
 
     def test_training_that_has_run_again_keeps_nothing(self):
-        self.save(9, stateful_callbacks=create_stamp(step=9, training=1))
+        self.save(9, stateful_callbacks=create_stamp(step=9, training_index=1))
         self.assertEqual([self.find(training=number) for number in range(3)], [9, 9, None])
 
 

@@ -13,10 +13,10 @@ def read(**changes):
 
 class StampTests(TestCase):
     def test_format_1_ignores_other_keys(self):
-        self.assertEqual(read(later_key=1), Stamp("job", 0, "7", 0, 0, 5, 8, False, None, False))
+        self.assertEqual(read(later_key=1), Stamp("job", 0, "7", 0, 0, 5, 8, False, False, 0, None, False))
 
     def test_damaged_or_newer_stamp_is_none(self):
-        for changes in ({"format": 2}, {"round": "0"}, {"training": None}):
+        for changes in ({"format": 2}, {"round": "0"}, {"training_index": None}):
             self.assertIsNone(read(**changes), changes)
         for callbacks in (None, [], {}, {"flodl_tw": []}, {"flodl_tw": {"attributes": {"format": 1}}}):
             self.assertIsNone(read_stamp({"global_step": 5, "stateful_callbacks": callbacks}), callbacks)
@@ -33,4 +33,4 @@ class StampTests(TestCase):
             (Job("requeued", 0, "7", 1), True),
             (Job("other job", 1, "8", 1), False),
         ):
-            self.assertEqual(read().precedes(Job.decode(job.encode())), is_own, job)
+            self.assertEqual(read().is_from_earlier_run(Job.decode(job.encode())), is_own, job)

@@ -1,0 +1,58 @@
+"""Finds the evaluation that a resume would omit, or that a stop has added, with ``eval_strategy="epoch"``.
+
+``saved`` is the TrainerState as the checkpoint has it.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import ExitStack
+from typing import Any
+
+from .call import Call
+from .stamps import Stamp
+from .wrapping import wrap_method
+
+
+def is_omitted(args: Any, saved: Any, stamp: Stamp | None) -> bool:
+    """Return whether the save preceded its epoch's evaluation, whose metric steers the training."""
+    epoch = saved.epoch or 0
+    first_epoch = max(math.ceil(args.eval_delay or 0), 1)
+    is_due = args.eval_strategy == "epoch" and epoch % 1 == 0 and epoch >= first_epoch
+    if not is_due or args.metric_for_best_model is None:
+        return False
+    if _is_evaluated(saved) or (stamp is not None and stamp.follows_epoch_end):
+        return False
+
+    # If an earlier epoch had none, a callback decides which epochs get one.
+    evaluated = {math.ceil(entry.get("epoch") or 0) for entry in _list_evaluations(saved)}
+    return evaluated.issuperset(range(first_epoch, int(epoch)))
+
+
+def count_extra(args: Any, saved: Any, stamp: Stamp | None) -> int:
+    """Return 1 if a callback has stopped the training within an epoch, which Trainer has then ended and evaluated."""
+    is_cut_short = stamp is not None and stamp.follows_epoch_end and not stamp.ends_pass
+    return int(is_cut_short and args.eval_strategy == "epoch" and _is_evaluated(saved))
+
+
+def make_omitted(call: Call, path: str, stack: ExitStack) -> None:
+    """Evaluate as Trainer does at the end of an epoch. ``stack`` lasts until the training ends.
+
+    The program's ``on_epoch_end`` is not called, because it may need values from the epoch's steps.
+    """
+    trainer = call.trainer
+    # The evaluation draws random numbers, so Trainer must not load their state again after it.
+    trainer._load_rng_state(path)
+    stack.enter_context(wrap_method(trainer, "_load_rng_state", lambda *args, **kwargs: None))
+
+    metrics = trainer._evaluate(None, call.ignored_keys)
+    if hasattr(trainer, "_determine_best_metric"):
+        trainer._determine_best_metric(metrics=metrics, trial=None)
+
+
+def _is_evaluated(saved: Any) -> bool:
+    return any(entry.get("step") == saved.global_step for entry in _list_evaluations(saved))
+
+
+def _list_evaluations(saved: Any) -> list[dict[str, Any]]:
+    return [entry for entry in saved.log_history if any(name.startswith("eval_") for name in entry)]
