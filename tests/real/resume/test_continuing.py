@@ -129,13 +129,13 @@ class VariantTests(OwnChoiceTestCase):
         for has_option in (False, True):
             self.start_afresh()
             case = {"arguments": PLATEAU | EPOCHS | {"save_steps": 1}, "has_option": has_option}
-            if not self.is_before(4, 48):
+            if not self.is_before(4, 49):
                 case["patience"] = 2
             self.assert_exact(*list_steps(2, 15), **case)
 
     def test_omitted_evaluation_may_end_the_training(self):
         case = {"arguments": PLATEAU | {"save_steps": 5}, "patience": 1}
-        if self.is_before(4, 48):
+        if self.is_before(4, 49):
             self.skipTest("this EarlyStoppingCallback needs load_best_model_at_end")
         result = self.assert_exact(faults=[["save", 10, 0, "SIGKILL"]], **case)
         self.assertEqual(result.steps, list_steps(1, 10))
