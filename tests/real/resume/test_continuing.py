@@ -122,6 +122,15 @@ class VariantTests(OwnChoiceTestCase):
         case = {"arguments": PLATEAU | {"save_strategy": "epoch"}, "features": ["exits-after-save"]}
         self.assert_undisturbed(self.launch("--max-restarts 1", stop_step=5, **case), **case)
 
+    def test_longer_stage_after_an_early_stop_may_change_the_batch(self):
+        stages = [{}, {"max_steps": 20, "gradient_accumulation_steps": 2}]
+        result = self.restart(111, trainings=stages, features=["skips-finished"], **EARLY)
+        self.assertEqual((result.status, result.steps[10:13]), (0, [111, 111, 112]), result.console)
+
+    def test_option_trains_without_a_model_as_after_a_search(self):
+        case = {"has_option": True, "checkpoint": None, "features": ["no-model"]}
+        self.assertEqual(self.restart(7, **case).steps, [*list_steps(1, 7), *list_steps(7, 14)])
+
     def test_callback_that_writes_the_state_again(self):
         self.assert_exact(9, features=["rewrites-state"], **EARLY)
 

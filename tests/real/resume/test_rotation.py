@@ -67,6 +67,16 @@ class RewindTests(OwnChoiceTestCase):
         self.assertIn(15, self.list_saved())
         self.assertEqual(result.console.count("checkpoint-15"), 1, result.console)
 
+    def test_stops_checkpoint_does_not_become_the_best_model(self):
+        if self.is_before(4, 50):
+            self.skipTest("this Trainer names a best checkpoint even if it has not saved it")
+        arguments = {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 4, "load_best_model_at_end": True}
+        arguments |= {"metric_for_best_model": "score", "greater_is_better": True}
+        case = {"checkpoint": None, "has_option": True, "arguments": arguments, "scores": [0, 0, 1, 1, 2, 2, 3, 0]}
+        self.launch(faults=[["step", 6, 0, "SIGTERM"]], **case)
+        self.assert_undisturbed(self.launch(**case), **case)
+        self.assertEqual(self.list_saved(), [4, 14])
+
     def test_cleanup_after_the_programs_own_stop_spares_it(self):
         arguments = {"save_total_limit": 1, "eval_strategy": "steps", "eval_steps": 3, "metric_for_best_model": "score"}
         case = {"checkpoint": None, "arguments": arguments}

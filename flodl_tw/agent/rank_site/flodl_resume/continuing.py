@@ -109,7 +109,8 @@ class Continuation:
 
         # A restart may skip a finished stage, which changes the index of the next one. That stage then shows by its
         # own directory, or by extending the finished one.
-        is_next_stage = self._saved.global_step >= self._saved.max_steps and positions.is_extended(args, self._saved)
+        is_final = self._saved.global_step >= self._saved.max_steps or self._stamp.is_stopped_by_evaluation
+        is_next_stage = is_final and positions.is_extended(args, self._saved)
         return is_in_directory(self._path, args.output_dir) and not is_next_stage
 
     def _correct_data(self) -> None:
@@ -153,7 +154,7 @@ class Continuation:
     def _find_patience(self) -> Patience | None:
         """Return None if the user asks for more training than the checkpoint's, and so wants new patience."""
         args = self._trainer.args
-        patience = Patience(self._saved, evaluations.count_extra(args, self._saved, self._stamp))
+        patience = Patience(args, self._saved, self._stamp)
         continues_after_stop = patience.has_ended_training and not self.is_own
         return None if continues_after_stop or positions.is_extended(args, self._saved) else patience
 

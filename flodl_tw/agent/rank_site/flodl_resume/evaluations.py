@@ -1,4 +1,4 @@
-"""Finds the evaluation that a resume would omit, or that a stop has added, with ``eval_strategy="epoch"``.
+"""Finds the evaluation that a resume would omit, or that a stop has added.
 
 ``saved`` is the TrainerState as the checkpoint has it.
 """
@@ -30,9 +30,13 @@ def is_omitted(args: Any, saved: Any, stamp: Stamp | None) -> bool:
 
 
 def count_extra(args: Any, saved: Any, stamp: Stamp | None) -> int:
-    """Return 1 if a callback has stopped the training within an epoch, which Trainer has then ended and evaluated."""
-    is_cut_short = stamp is not None and stamp.follows_epoch_end and not stamp.ends_pass
-    return int(is_cut_short and args.eval_strategy == "epoch" and _is_evaluated(saved))
+    """Return 1 if the checkpoint of a callback's stop follows an evaluation that was not due, and otherwise 0."""
+    if args.eval_strategy == "steps":
+        is_due = not saved.eval_steps or saved.global_step % saved.eval_steps == 0
+    else:
+        # Trainer ends the epoch after a stop, and so evaluates.
+        is_due = stamp is None or stamp.ends_pass
+    return int(_is_evaluated(saved) and not is_due)
 
 
 def make_omitted(call: Call, path: str, stack: ExitStack) -> None:

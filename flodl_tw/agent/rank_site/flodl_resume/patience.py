@@ -6,36 +6,36 @@ subclass that has other arguments.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from .checkpoints import has_stopped_early
+from .evaluations import count_extra
+from .stamps import Stamp
 
 COUNTER = "early_stopping_patience_counter"
 
 
 class Patience:
-    """The EarlyStoppingCallbacks in the TrainerState ``saved``, without the last ``extra_evaluations`` that they saw.
+    """The EarlyStoppingCallbacks in the TrainerState ``saved``.
 
     Only ``restore`` looks at the program's callbacks, because some ranks may lack them.
     """
 
-    def __init__(self, saved: Any, extra_evaluations: int) -> None:
+    def __init__(self, args: Any, saved: Any, stamp: Stamp | None) -> None:
+        states = list(_list_states(saved))
+        is_stopping = any(values.get("should_training_stop") for name, values in states if name == "TrainerControl")
+        # A time limit sets that flag too, and a subclass may overrule the count, for example during a warm-up.
+        is_stopped_by_evaluation = is_stopping and (stamp is None or stamp.is_stopped_by_evaluation)
+        extra = count_extra(args, saved, stamp) if is_stopping and not is_stopped_by_evaluation else 0
+
         self._states: dict[str, list[dict[str, Any]]] = {}
-        for name, states in saved.stateful_callbacks.items():
-            # If a class has several callbacks, each save appends their states to a list.
-            for state in states if isinstance(states, list) else [states]:
-                values = {**state.get("args", {}), **state.get("attributes", {})}
-                if isinstance(values.get(COUNTER), int):
-                    values[COUNTER] = max(values[COUNTER] - extra_evaluations, 0)
-                    self._states.setdefault(name, []).append(values)
+        for name, values in states:
+            if isinstance(values.get(COUNTER), int):
+                self._states.setdefault(name, []).append({**values, COUNTER: max(values[COUNTER] - extra, 0)})
 
-        control = saved.stateful_callbacks.get("TrainerControl", {})
-        self._was_stopping = bool(control.get("args", {}).get("should_training_stop"))
-
-    @property
-    def has_ended_training(self) -> bool:
-        # A subclass may overrule the count, for example during a warm-up.
-        return self._was_stopping and any(has_stopped_early(states[-1]) for states in self._states.values())
+        is_exhausted = any(has_stopped_early(each[-1]) for each in self._states.values())
+        self.has_ended_training = is_stopped_by_evaluation and is_exhausted
 
     def restore(self, trainer: Any) -> None:
         for name, states in self._states.items():
@@ -46,3 +46,15 @@ class Patience:
         if self._states and trainer.args.eval_on_start:
             # That evaluation cannot improve on the best one, and may have used up the patience.
             trainer.control.should_training_stop = False
+
+
+def _list_states(saved: Any) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield the class name, and the arguments and attributes, of each saved callback that has the usual form."""
+    for name, states in saved.stateful_callbacks.items():
+        # If a class has several callbacks, each save appends their states to a list.
+        for state in states if isinstance(states, list) else [states]:
+            try:
+                values = {**state.get("args", {}), **state.get("attributes", {})}
+            except (AttributeError, TypeError):
+                continue
+            yield name, values

@@ -55,7 +55,7 @@ def _list_checkpoints(
         if is_among(path, [trainer.state.global_step]):
             return 3
         # Before transformers 5.2, only its place near the end protects the best checkpoint.
-        if path == os.path.normpath(trainer.state.best_model_checkpoint or ""):
+        if os.path.normpath(path) == os.path.normpath(trainer.state.best_model_checkpoint or ""):
             return 2
         return 0 if is_among(path, plan.expendable) else 1
 

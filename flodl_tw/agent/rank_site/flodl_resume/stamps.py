@@ -36,6 +36,8 @@ class Stamp(NamedTuple):
     """Whether Trainer had called ``on_epoch_end`` since the step. It also does so if training stops within an epoch."""
     ends_pass: bool
     """Whether the DataLoader is known to have yielded its last batch."""
+    is_stopped_by_evaluation: bool
+    """Whether ``on_evaluate`` had asked to end the training at this step, and nothing else had done so before."""
     uncounted_passes: int
     """The number of passes over a dataset without a length that resumes have dropped from Trainer's ``epoch``."""
     unsaved_checksum: int | None
@@ -86,6 +88,7 @@ class Stamper:
         self._job = job
         self._epoch_end_step: int | None = None
         self._pass_end_step: int | None = None
+        self._stopping_evaluation_step: int | None = None
 
     @contextmanager
     def watch(self) -> Iterator[None]:
@@ -93,6 +96,7 @@ class Stamper:
         with ExitStack() as stack:
             stack.enter_context(wrap_method(trainer, "_save_checkpoint", self._save))
             stack.enter_context(wrap_method(trainer.callback_handler, "on_epoch_end", self._end_epoch))
+            stack.enter_context(wrap_method(trainer.callback_handler, "on_evaluate", self._evaluate))
             # The stamp stays until then, because a callback may write a checkpoint's state again.
             stack.callback(lambda: take_stamp(trainer.state))
             yield
@@ -103,6 +107,13 @@ class Stamper:
         if not control.should_training_stop and not control.should_epoch_stop:
             self._pass_end_step = self._epoch_end_step
         return on_epoch_end(*args, **kwargs)
+
+    def _evaluate(self, on_evaluate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        was_stopping = self._trainer.control.should_training_stop
+        control = on_evaluate(*args, **kwargs)
+        if getattr(control, "should_training_stop", False) and not was_stopping:
+            self._stopping_evaluation_step = self._trainer.state.global_step
+        return control
 
     def _save(self, save_checkpoint: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if self._trainer.args.should_save:
@@ -127,6 +138,7 @@ class Stamper:
             get_global_batch_size(trainer),
             follows_epoch_end=step == self._epoch_end_step,
             ends_pass=step == self._pass_end_step or is_exhausted or is_whole_epoch,
+            is_stopped_by_evaluation=step == self._stopping_evaluation_step,
             uncounted_passes=self.uncounted_passes,
             unsaved_checksum=None if self.unsaved is None else self.unsaved.compute_checksum(),
             has_announced_rewind=self.has_announced_rewind,

@@ -44,10 +44,12 @@ class Syncer:
             yield
 
     def _defer(self, rotate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
-        if self._trainer.control.should_save:
+        # A callback may run another Trainer.
+        is_own = os.path.realpath(kwargs.get("output_dir") or "") == self._directory
+        if is_own and self._trainer.control.should_save:
             self._rotate = partial(rotate, *args, **kwargs)
         else:
-            # The program has called Trainer's save itself, so no on_save follows.
+            # If the program has called Trainer's save itself, no on_save follows.
             rotate(*args, **kwargs)
 
     def _end_save(self, on_save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

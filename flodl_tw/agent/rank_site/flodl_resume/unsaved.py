@@ -60,7 +60,7 @@ def _find_late_reference(trainer: Any, path: str | None) -> UnsavedWeights | Non
 
     # With an adapter, the reference is the model without it. DeepSpeed and FSDP load the checkpoint later.
     has_reference = getattr(trainer, "ref_model", None) is not None or getattr(trainer, "is_peft_model", False)
-    if has_reference or is_sharded(trainer):
+    if has_reference or getattr(trainer, "reference_free", False) or is_sharded(trainer):
         return None
     problem = "with precompute_ref_log_probs, this version of TRL takes the loaded checkpoint for the reference model"
     return UnsavedWeights(problem, "give the trainer a ref_model, or upgrade TRL")
@@ -83,7 +83,8 @@ def _find_merged_weights(trainer: Any, path: str | None) -> UnsavedWeights | Non
 
 
 def _find_loss_weights(trainer: Any, path: str | None) -> UnsavedWeights | None:
-    if not any(kind.__module__.startswith("sentence_transformers.") for kind in type(trainer).__mro__):
+    is_from_library = any(kind.__module__.startswith("sentence_transformers.") for kind in type(trainer).__mro__)
+    if not is_from_library or trainer.model is None:
         return None
 
     # That trainer has one loss, or one for each dataset.

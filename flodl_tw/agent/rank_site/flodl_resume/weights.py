@@ -15,7 +15,9 @@ class WeightSampler:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._names = {name for name, parameter in trainer.model.named_parameters() if parameter.requires_grad}
+        # After a hyperparameter search, there is no model until model_init runs again.
+        named = () if trainer.model is None else trainer.model.named_parameters()
+        self._names = {name for name, parameter in named if parameter.requires_grad}
 
     def compute_checksum(self) -> int | None:
         """Return the checksum, or None if DeepSpeed or FSDP holds the weights."""

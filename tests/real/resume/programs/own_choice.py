@@ -242,6 +242,9 @@ def create_trainer(index, overrides):
     if "loss-weights" in FEATURES:
         trainer.loss = SoftmaxLoss()
         trainer.add_callback(SideWeights(trainer.loss))
+    if "no-model" in FEATURES:
+        trainer.model = None
+        trainer.model_init = lambda: model
     if "copies" in FEATURES:
         trainer.add_callback(Copier(trainer))
     return trainer

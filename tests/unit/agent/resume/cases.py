@@ -14,7 +14,7 @@ from flodl_tw.agent.rank_site.flodl_resume.record import OVERRIDE_NAME, CannotRe
 SETTINGS = {"learning_rate": 0.1}
 STAMP_1 = {"format": 1, "job": "job", "round": 0, "slurm_job": "7", "requeues": 0, "training_index": 0, "step": 5}
 STAMP_1 |= {"global_batch_size": 8, "follows_epoch_end": False, "ends_pass": False, "uncounted_passes": 0}
-STAMP_1 |= {"unsaved_checksum": None, "has_announced_rewind": False}
+STAMP_1 |= {"is_stopped_by_evaluation": False, "unsaved_checksum": None, "has_announced_rewind": False}
 
 
 def create_stamp(**changes):

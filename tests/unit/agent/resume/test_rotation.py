@@ -2,14 +2,15 @@
 
 import errno
 import os
+import sys
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 from flodl_tw.agent.rank_site.flodl_resume.checkpoints import list_steps
 from flodl_tw.agent.rank_site.flodl_resume.job import Job
 from flodl_tw.agent.rank_site.flodl_resume.rewinds import find_furthest
 from flodl_tw.agent.rank_site.flodl_resume.rotation import Plan, steer_rotation
-from flodl_tw.agent.rank_site.flodl_resume.syncing import sync_checkpoint
+from flodl_tw.agent.rank_site.flodl_resume.syncing import Syncer, sync_checkpoint
 from tests.unit.agent.resume.cases import ChoiceTestCase, create_stamp
 
 
@@ -48,6 +49,10 @@ class PlanTests(ChoiceTestCase):
 
     def test_expendable_checkpoint_is_first_unless_it_is_new_or_the_best(self):
         self.assertEqual(self.list_for_deletion(20, Plan(expendable=[8, 20])), [8, 3, 5, 20])
+        self.assertEqual(self.list_for_deletion(20, Plan(expendable=[5]), best=5), [3, 8, 5, 20])
+
+    def test_best_checkpoint_is_recognized_in_any_spelling_of_the_directory(self):
+        self.directory = self.directory / ".." / self.directory.name
         self.assertEqual(self.list_for_deletion(20, Plan(expendable=[5]), best=5), [3, 8, 5, 20])
 
 
@@ -98,3 +103,20 @@ class SyncTests(ChoiceTestCase):
         self.assertEqual(self.sync(0, OSError(errno.EINVAL, "no fsync")), set())
         with self.assertRaisesRegex(OSError, "full.*checkpoint-5"):
             self.sync(0, OSError(errno.ENOSPC, "full"))
+
+    def test_only_the_deletion_that_precedes_on_save_waits_for_the_ranks(self):
+        events = []
+        module = SimpleNamespace(rotate_checkpoints=lambda **kwargs: events.append(kwargs["output_dir"]))
+        trainer = SimpleNamespace(control=Mock(should_save=True), state=Mock(global_step=5))
+        trainer.args = Mock(save_total_limit=1)
+        trainer.callback_handler = SimpleNamespace(on_save=lambda: events.append("on_save"))
+        own = os.path.realpath(self.directory)
+
+        syncer = Syncer(trainer, own, lambda: events.append("wait"))
+        with patch.dict(sys.modules, {"transformers.trainer": module}), syncer.watch():
+            module.rotate_checkpoints(output_dir="of another Trainer")
+            module.rotate_checkpoints(output_dir=own)
+            trainer.callback_handler.on_save()
+            trainer.control.should_save = False
+            module.rotate_checkpoints(output_dir=own)
+        self.assertEqual(events, ["of another Trainer", "wait", own, "on_save", own])

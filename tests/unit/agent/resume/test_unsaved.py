@@ -39,6 +39,7 @@ class UnsavedTests(ChoiceTestCase):
         for change in (
             {"ref_model": object()},
             {"is_peft_model": True},
+            {"reference_free": True},
             {"is_deepspeed_enabled": True},
             {"precompute_ref_log_probs": False},
             {"_precomputed_train_ref_log_probs": True},
