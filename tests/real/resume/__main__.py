@@ -23,8 +23,7 @@ def run_tests(release):
         print(f"transformers {release}: {error}", flush=True)
         return False
 
-    # The other classes choose their own release.
-    selection = "UnrecognizedTests" if release == trainer_env.UNRECOGNIZED_RELEASE else "not Old and not Unrecognized"
+    selection = "UnrecognizedTests" if release == trainer_env.UNRECOGNIZED_RELEASE else "not Unrecognized"
     paths = [ROOT / "tests/real/resume" / name for name in MODULES]
     command = (sys.executable, "-m", "pytest", "-n", "2", "--dist", "load", "--tb=short", "-k", selection, *paths)
     environ = os.environ | {"FRAMEWORK_TESTS": "1", "FULL": "1", RELEASE_VARIABLE: release}

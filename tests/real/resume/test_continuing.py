@@ -20,9 +20,6 @@ def change(case, **arguments):
 
 
 class ContinuingTests(OwnChoiceTestCase):
-    def test_later_epoch_keeps_its_order(self):
-        self.assert_exact(7, 13, ranks=2, features=["copies"])
-
     def test_samplers_of_other_libraries_keep_their_order(self):
         self.assert_exact(7, 13, features=["repeat-sampler"])
         self.start_afresh()
@@ -49,9 +46,20 @@ class ContinuingTests(OwnChoiceTestCase):
         result = self.assert_exact(6, 11, arguments=PLATEAU | {"save_steps": 5})
         self.assertEqual(result.evaluations, [5, 5, 10, 10, 14])
 
-    def test_stream_resumes_in_its_first_pass_and_at_the_end_of_any(self):
-        result = self.assert_exact(2, 6, 11, 16, features=["stream"], arguments={"save_steps": 1, "max_steps": 17})
-        self.assertEqual(result.steps[-1], 17)
+    def test_option_repeats_the_order_of_grouped_rows(self):
+        case = {"features": ["grouped"], "has_option": True, "ranks": 2}
+        reference = self.launch(directory=self.create_temp_dir(), **case)
+        result = self.restart(4, 7, **case)
+        self.assertEqual((result.status, result.models), (0, reference.models), result.console)
+
+
+class DataTests(OwnChoiceTestCase):
+    """Most of these faults are those of old releases."""
+
+    release = OwnChoiceTestCase.release or OLD_RELEASE
+
+    def test_later_epoch_keeps_its_order(self):
+        self.assert_exact(7, 13, ranks=2, features=["copies"])
 
     def test_short_last_step_of_an_epoch_repeats_no_row(self):
         # An epoch has 11 batches, in five whole steps and a short one.
@@ -76,15 +84,9 @@ class ContinuingTests(OwnChoiceTestCase):
         self.assertEqual((result.status, self.list_saved()[-1]), (0, result.steps[-1]), result.console)
         self.assert_refused("has finished", **case)
 
-    def test_option_repeats_the_order_of_grouped_rows(self):
-        case = {"features": ["grouped"], "has_option": True, "ranks": 2}
-        reference = self.launch(directory=self.create_temp_dir(), **case)
-        result = self.restart(4, 7, **case)
-        self.assertEqual((result.status, result.models), (0, reference.models), result.console)
-
-
-class OldContinuingTests(ContinuingTests):
-    release = OLD_RELEASE
+    def test_stream_resumes_in_its_first_pass_and_at_the_end_of_any(self):
+        result = self.assert_exact(2, 6, 11, 16, features=["stream"], arguments={"save_steps": 1, "max_steps": 17})
+        self.assertEqual(result.steps[-1], 17)
 
 
 class InnocentTests(OwnChoiceTestCase):

@@ -53,11 +53,10 @@ class RotationTests(OwnChoiceTestCase):
         self.assertEqual((self.list_saved(), len(paths) > 5), ([6], True))
 
 
-class OldRotationTests(RotationTests):
-    release = OLD_RELEASE
-
-
 class RewindTests(OwnChoiceTestCase):
+    # Before 5.2, Trainer rotates with other code.
+    release = OwnChoiceTestCase.release or OLD_RELEASE
+
     def test_named_checkpoint_of_another_directory(self):
         self.launch(arguments={"max_steps": 3})
         shutil.move(self.directory / "out", self.directory / "earlier")

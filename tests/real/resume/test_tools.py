@@ -127,6 +127,7 @@ class ToolTestCase(FrameworkTestCase):
 
 
 class ToolTests(ToolTestCase):
+    @full_only
     def test_trl(self):
         self.assert_survives_a_kill_and_a_stop(tools.TRL, fresh=True)
 
