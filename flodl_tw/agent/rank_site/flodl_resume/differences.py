@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from .positions import find_data_step, get_global_batch_size, is_stream
+from .positions import find_data_step, get_global_batch_size, get_loader, is_stream
 from .stamps import Stamp
 from .unsaved import UnsavedWeights
 
@@ -29,7 +29,7 @@ def describe_batch_change(trainer: Any, saved: Any, stamp: Stamp) -> str | None:
 
     if not is_stream(saved):
         # The program's own DataLoader may keep its global batch, whatever TrainingArguments says.
-        batches = len(trainer.callback_handler.train_dataloader)
+        batches = len(get_loader(trainer))
         step = find_data_step(saved, batches, trainer.args.gradient_accumulation_steps)
         if abs(step - saved.global_step) < MAX_DRIFT_STEPS:
             return None

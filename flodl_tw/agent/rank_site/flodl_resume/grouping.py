@@ -12,6 +12,8 @@ from typing import Any
 
 import torch
 
+from .positions import get_loader
+
 
 def seed_later_epochs(trainer: Any, create_sampler: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Wrap ``Trainer._get_train_sampler``."""
@@ -21,12 +23,13 @@ def seed_later_epochs(trainer: Any, create_sampler: Callable[..., Any], /, *args
 
     seed = trainer.args.seed if trainer.args.data_seed is None else trainer.args.data_seed
     # A class is freed only by the garbage collector, and must not keep the model in memory.
-    get_handler = weakref.ref(trainer.callback_handler)
+    get_trainer = weakref.ref(trainer)
 
     # With a method set_epoch, accelerate would no longer call that of the dataset.
     class SeededSampler(type(sampler)):  # type: ignore[misc]
         def __iter__(self) -> Any:
-            loader = getattr(get_handler(), "train_dataloader", None)
+            owner = get_trainer()
+            loader = None if owner is None else get_loader(owner)
             if epoch := getattr(loader, "iteration", 0):
                 self.generator = torch.Generator().manual_seed(seed + epoch)
             return super().__iter__()

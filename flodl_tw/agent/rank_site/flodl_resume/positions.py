@@ -30,6 +30,12 @@ def get_global_batch_size(trainer: Any) -> int:
     return int(accumulated * args.world_size)
 
 
+def get_loader(trainer: Any) -> Any:
+    """Return the DataLoader of the training that is under way, or None before it begins."""
+    # Version 4.49 gives it to the state instead of the handler.
+    return getattr(trainer.state, "train_dataloader", trainer.callback_handler.train_dataloader)
+
+
 def is_stream(state: Any) -> bool:
     """Return whether the DataLoader has no length."""
     return bool(state.num_train_epochs == sys.maxsize)

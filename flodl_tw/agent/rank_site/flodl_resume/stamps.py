@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
 from .job import Job
-from .positions import get_global_batch_size
+from .positions import get_global_batch_size, get_loader
 from .unsaved import UnsavedWeights
 from .wrapping import wrap_method
 
@@ -126,7 +126,7 @@ class Stamper:
         job = self._job
         step = int(trainer.state.global_step)
         # Only accelerate's DataLoaders have this attribute.
-        is_exhausted = getattr(trainer.callback_handler.train_dataloader, "end_of_dataloader", None) is True
+        is_exhausted = getattr(get_loader(trainer), "end_of_dataloader", None) is True
         is_whole_epoch = bool((trainer.state.epoch or 0) % 1 == 0)
         return Stamp(
             job.id,

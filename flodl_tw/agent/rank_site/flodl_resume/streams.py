@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+from .positions import get_loader
 from .stamps import Stamp, Stamper
 from .wrapping import wrap_method
 
@@ -45,7 +46,7 @@ class EmptyPass:
         # Some versions load this only with the first batch.
         trainer._load_rng_state(self._path)
 
-        dataset = getattr(trainer.callback_handler.train_dataloader, "dataset", None)
+        dataset = getattr(get_loader(trainer), "dataset", None)
         if hasattr(dataset, "__dict__"):
             self._stack.enter_context(wrap_method(dataset, "set_epoch", self._set_epoch))
 
