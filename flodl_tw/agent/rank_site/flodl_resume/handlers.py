@@ -68,7 +68,8 @@ class StopHandlers:
         self.received = self.received or int(number)
         # The signal may have killed the DataLoader's workers too. The step has its batches, and can do without them.
         if getattr(signal.getsignal(signal.SIGCHLD), "__module__", None) == WORKER_WATCHER:
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            # With SIG_DFL, Python would print a traceback if that signal has already arrived.
+            signal.signal(signal.SIGCHLD, lambda number, frame: None)
 
 
 def _restore_defaults() -> None:
