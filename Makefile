@@ -34,7 +34,7 @@ SMOKE_BENCHMARKS := $(filter-out $(if $(filter 1,$(FULL)),,$(SLOW_BENCHMARKS)),$
 # `make help` lists these first.
 COMMON := demo unit check test test-portable test-full docs clean
 
-.PHONY: help unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos stress network nccl differential frameworks slurm apptainer kubernetes ssh diagnosis diagnosis-ci diagnosis-pythons demo docs check peers torch-env framework-env torch torch-versions trainer-versions environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
+.PHONY: help unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos stress network nccl differential frameworks slurm apptainer kubernetes ssh diagnosis diagnosis-ci diagnosis-pythons demo docs check peers torch-env framework-env resume-env torch torch-versions trainer-versions environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
 
 ## Run the tests that need no processes or sockets (the default).
 unit: $(VENV)/ready
@@ -125,10 +125,9 @@ differential: torch-env
 
 ## Crash and stop the examples and TRL, with real FSDP2, Trainer and Lightning. FULL=1 adds more tools and faults.
 # Needs g++, ninja and what torch-env needs. FULL=1 also downloads three pretrained models.
-frameworks: framework-env
-	$(BIN)/python -m tools.trainer_env
-	$(BIN)/python -m tools.tuning_env $(if $(filter 1,$(FULL)),,trl trl-extended)
-	FRAMEWORK_TESTS=1 $(PYTEST) --dist load --maxschedchunk 1 -n 2 tests/real/frameworks tests/real/resume
+# Several tests wait for a timeout, so they get a third worker.
+frameworks: resume-env
+	FRAMEWORK_TESTS=1 $(PYTEST) --dist load --maxschedchunk 1 -n 3 tests/real/frameworks tests/real/resume
 
 ## Score the final message of each job in the fault corpus beside torchrun's.
 # Needs gcc. It skips the cases whose namespaces, cgroup or /dev/fuse it cannot use, and says so.
@@ -176,6 +175,11 @@ torch-env: $(VENV)/ready
 ## Install the training frameworks.
 framework-env: $(VENV)/ready
 	$(BIN)/python -m tools.framework_env
+
+## Also install an old transformers and TRL. FULL=1 adds the other fine-tuning tools.
+resume-env: framework-env
+	$(BIN)/python -m tools.trainer_env
+	$(BIN)/python -m tools.tuning_env $(if $(filter 1,$(FULL)),,trl trl-extended)
 
 ## Test a current and an old PyTorch without the fork server.
 torch: torch-env
