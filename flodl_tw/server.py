@@ -410,7 +410,7 @@ class ControllerServer(MultiService):
         self.controller.stop()
         if self._failover is not None:
             await self._failover.flush()
-        self._status.notifier.close()
+        await self._status.close()
         await self._listener.stopService()
         if self._preload_timer is not None:
             self._preload_timer.cancel()

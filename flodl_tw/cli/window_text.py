@@ -12,13 +12,13 @@ from flodl_tw.core.formatting import (
     HOST_STATE_NAMES,
     collapse_repeats,
     describe_hard_cap,
-    describe_window,
     format_count,
     format_duration,
     format_goal,
     format_ranges,
 )
 from flodl_tw.core.sanitize import make_printable, truncate
+from flodl_tw.core.status.wait_reason import describe_closing
 
 MAX_HOSTS: Final = 64
 CELL_CHARS: Final = {"HOST": 40, "RANKS": 30, "DEVICES": 30, "GPUS": 80, "LIBTORCH": 30}
@@ -62,7 +62,15 @@ def format_window(address: str, window: Window) -> Iterator[str]:
     if window.phase not in OPEN_PHASES:
         return
 
-    yield format_labeled("window", _describe_closing(window))
+    closing = describe_closing(
+        ranks=window.usable_ranks,
+        quorum=window.quorum,
+        target=window.target,
+        secs_left=window.secs_left,
+        is_manual=window.start_mode == "manual",
+        is_idle=window.is_idle,
+    )
+    yield format_labeled("window", str(closing))
 
     if window.cap_secs_left is not None:
         cap = format_duration(window.cap_secs_left)
@@ -80,20 +88,6 @@ def _describe_joined(window: Window) -> str:
     goal = format_goal(window.quorum, window.target, " (met)" if has_quorum else " (not met)")
     size = f"{format_count(window.ranks, 'rank')} on {format_count(window.hosts, 'host')}"
     return f"{size}; {goal}" if window.phase in OPEN_PHASES or not has_quorum else size
-
-
-def _describe_closing(window: Window) -> str:
-    """Describe when the join window closes, with a countdown only if ``--join-timeout`` can close it."""
-    is_manual = window.start_mode == "manual"
-    if not is_manual:
-        if window.target is not None and window.usable_ranks >= window.target:
-            return "closes as soon as the hosts are ready"
-        if window.target == window.quorum:
-            return "closes as soon as quorum is met"
-        if window.is_idle:
-            return "its countdown starts when the first host joins"
-    remaining = None if window.secs_left is None else format_duration(window.secs_left)
-    return describe_window(remaining, manual=is_manual, quorum=window.usable_ranks >= window.quorum)
 
 
 def format_hosts(hosts: Sequence[HostRow], unlisted: int = 0) -> Iterator[str]:
@@ -114,7 +108,7 @@ def _format_row(row: HostRow) -> tuple[str, ...]:
     state = make_printable(row.state, 20)
     values = (
         make_printable(row.host),
-        "-" if state in ("spare", "quarantined") else format_ranges(row.ranks) or "-",
+        format_ranges(row.ranks) or "-",
         format_ranges(row.devices) or "-",
         ", ".join(collapse_repeats(map(make_printable, row.gpus))) or "-",
         make_printable(row.libtorch) or "-",

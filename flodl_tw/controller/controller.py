@@ -97,6 +97,8 @@ class Controller:
         self.create_run()
         self.journal.listen_to_batches(lambda events: self.announcer.handle_event(events[0]))
         self.results: deque[RunEnd] = deque(maxlen=MAX_PAST_RUNS)
+        self.last_result: RunEnd | None = None
+        """The latest earlier run that any host tried to join. An idle controller's empty runs do not replace it."""
         self._evaluation_call: IDelayedCall | None = None
         self._timer: PendingCall | None = None
         self._timer_due = 0.0
@@ -355,6 +357,8 @@ class Controller:
 
     def _start_next_run(self, last: Run) -> None:
         self.results.append(last.result)
+        if last.expects_world:
+            self.last_result = last.result
         self._cancel_timer()
         self.create_run()
         for member, secs in last.outages.list_unpaused_hosts().items():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import signal
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Final
 
@@ -31,8 +31,8 @@ HELPER_NAMES: Final = {
     "child": "a child process",
 }
 """The names of what a rank can wait for, by the kind that its probe reports."""
-HOST_STATE_NAMES: Final = {"in": "joined", "getting-ready": "preparing"}
-"""The same for a host's states. ``web/static/hosts.js`` has these words too."""
+HOST_STATE_NAMES: Final = {"in": "joined", "getting-ready": "preparing", "silent": "not responding"}
+"""The words for a host's statuses, where they differ from the JSON values."""
 
 
 def pluralize(noun: str, count: int) -> str:
@@ -148,23 +148,8 @@ def format_goal(quorum: int, target: int | None, note: str = "") -> str:
     return f"quorum {quorum}{note}" + ("" if target is None else f", target {target}")
 
 
-def describe_window(remaining: str | None, *, manual: bool, quorum: bool) -> str:
-    """Describe when the join window closes."""
-    if manual:
-        return "open until the operator starts the run"
-    if remaining is None:
-        return "overdue: the world forms as soon as quorum is met"
-    return f"closes in {remaining}, " + ("with quorum already met" if quorum else "if quorum is met by then")
-
-
 def describe_hard_cap(remaining: str) -> str:
     return f"the run fails in {remaining}, at the maximum join timeout, if no world has formed"
-
-
-def describe_foreign_protocols(counts: Mapping[str, int], sources: Sequence[str]) -> str:
-    """Summarize the connections that used an unsupported protocol, if any."""
-    summary = ", ".join(f"{protocol} {count}" for protocol, count in counts.items())
-    return f"Rejected unsupported protocols: {summary}; recently from {', '.join(sources)}." if summary else ""
 
 
 def describe_slow_stop(ranks: Sequence[int], total: int, secs: int, remedy: str) -> str:

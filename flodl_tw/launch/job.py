@@ -66,7 +66,8 @@ def build_launch_settings(options: OptionReader, job: Rendezvous, token: bytes |
         **dict.fromkeys(("rejoin-timeout", "grow-after"), job.last_call_secs),
     }
     settings = build_controller_settings(options, "launch", defaults)
-    run = replace(settings.run, required_run_id=job.run_id, expected_hosts=job.launchers)
+    node_list = (options.get_env("SLURM_STEP_NODELIST") or "") if job.launchers else ""
+    run = replace(settings.run, required_run_id=job.run_id, expected_hosts=job.launchers, node_list=node_list)
     return replace(
         settings,
         run=run,

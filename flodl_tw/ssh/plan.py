@@ -159,7 +159,8 @@ def _read_hostfile_plan(options: OptionReader, warn: Callable[[str], None]) -> P
 
     spare_ranks = _count_max_ranks(hosts[max_hosts:])
     rounds = replace(settings.run.rounds, spare_ranks=spare_ranks, needs_same_hosts=min_hosts == len(hosts))
-    settings = replace(settings, run=replace(settings.run, rounds=rounds), port=port)
+    run = replace(settings.run, rounds=rounds, listed_hosts=tuple(host.name for host in hosts))
+    settings = replace(settings, run=run, port=port)
     return Plan(
         hosts, settings, address, max_hosts, can_form=lambda left: len(left) >= min_hosts, nnodes=(min_hosts, max_hosts)
     )

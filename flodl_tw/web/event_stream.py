@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Final, cast
+from typing import Any, Final, cast
 
+from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.interfaces import IPushProducer, ITransport
 from twisted.python.failure import Failure
 from zope.interface import implementer
@@ -16,11 +17,14 @@ from flodl_tw.mux.interfaces import IChannel
 from flodl_tw.mux.peeker import Peeker
 from flodl_tw.net.sockets import limit_unsent_bytes
 from flodl_tw.net.transports import IStream, send
+from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.timers import create_loop
 from flodl_tw.web.notifier import EventNotifier
 from flodl_tw.web.responses import COMMON_HEADERS
 
 HEARTBEAT_SECS: Final = 15
+LINGER_SECS: Final = 2
+"""The time that a stopping controller gives its pages to read the ranks' last output."""
 CHUNK_BYTES: Final = 16 * 1024
 MAX_CACHED_CHUNKS: Final = 64
 # nginx buffers responses by default, which would delay events indefinitely.
@@ -49,6 +53,7 @@ class EventStreams:
         self.max_streams = max_streams
         self._streams: dict[EventStream, None] = {}
         self._notifier = notifier
+        self._clock = mux.clock
         self._is_waiting = False
         self._chunks: dict[int, tuple[int, bytes]] = {}
         """Encoded chunks by preceding sequence number, cached because most clients need the same ones."""
@@ -72,6 +77,13 @@ class EventStreams:
         self._streams.pop(stream, None)
         if not self._streams and self._heartbeat.running:
             self._heartbeat.stop()
+        stream.closed.fire(None)
+
+    def linger(self) -> Deferred[object]:
+        """Fire once the clients that asked for it have closed their streams, or after ``LINGER_SECS``."""
+        closing = [stream.closed.wait() for stream in self._streams if stream.is_awaited and not stream.paused]
+        waiting: Deferred[Any] = DeferredList(closing, consumeErrors=True)
+        return waiting.addTimeout(LINGER_SECS, self._clock, lambda result, secs: None) if closing else waiting
 
     def chunk_after(self, seq: int) -> tuple[int, bytes]:
         """Return the next chunk of events after ``seq``, as (last sequence number, data)."""
@@ -123,13 +135,15 @@ class EventStreams:
 class EventStream:
     """One client's stream. ``seq`` is the last event sent to it, and ``head`` is from ``encode_head``."""
 
-    __slots__ = ("_head", "_peeker", "_stalled", "_streams", "_transport", "paused", "seq", "wants_final")
-
     _transport: IStream
 
-    def __init__(self, streams: EventStreams, peeker: Peeker, seq: int, wants_final: bool, head: bytes) -> None:
+    def __init__(
+        self, streams: EventStreams, peeker: Peeker, seq: int, wants_final: bool, is_awaited: bool, head: bytes
+    ) -> None:
         self.seq = seq
         self.wants_final = wants_final
+        self.is_awaited = is_awaited
+        self.closed: OneShot[None] = OneShot()
         self.paused = False
         self._stalled = False
         self._streams = streams

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cached_property, partial
+from typing import TYPE_CHECKING
 
 from zope.interface import implementer
 
@@ -15,6 +16,9 @@ from flodl_tw.mux.peeker import Peeker
 from flodl_tw.storage.run_archive import RunArchive
 from flodl_tw.web.access import AccessPolicy
 from flodl_tw.web.notifier import EventNotifier
+
+if TYPE_CHECKING:
+    from flodl_tw.web.event_stream import EventStreams
 
 
 @implementer(IChannelFactory)
@@ -35,7 +39,14 @@ class StatusFactory:
         self._access = access
         self._past_runs = past_runs
         self.notifier = EventNotifier(mux.clock, controller.journal)
-        """Must be closed before the multiplexer."""
+        self._streams: EventStreams | None = None
+
+    async def close(self) -> None:
+        """Send the final state, and let open dashboards read the last output. Call this while the port is open."""
+        self.notifier.close()
+        # The hosts of a run that goes on must not reconnect to this controller instead of its successor.
+        if self._streams is not None and self._controller.run.state.has_ended:
+            await self._streams.linger()
 
     def warm_up(self) -> None:
         """Load the web server (about 0.2 s), so that the first request does not have to."""
@@ -66,4 +77,5 @@ class StatusFactory:
             max_held=min(MAX_HELD, capacity // 16),
             max_listeners=min(MAX_LISTENERS, max(1, capacity // 32)),
         )
+        self._streams = status.streams
         return partial(StatusProtocol, Site(status.app.resource(), reactor=self._mux.clock), in_flight)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+from collections.abc import Callable
 from dataclasses import asdict
 from itertools import islice
 from typing import TYPE_CHECKING, Final, cast
@@ -11,8 +12,11 @@ from typing import TYPE_CHECKING, Final, cast
 from twisted.internet.defer import Deferred, succeed
 
 from flodl_tw.controller.controller import Controller
+from flodl_tw.core.commands import PROXY_ENDPOINT, format_join_commands
+from flodl_tw.core.formatting import ACTIVITY_NAMES, HOST_STATE_NAMES
 from flodl_tw.core.json_fields import encode_json
 from flodl_tw.core.membership.ledger import Member
+from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.status import run_json
@@ -20,18 +24,22 @@ from flodl_tw.core.status.cause_lines import list_cause_lines
 from flodl_tw.core.status.conditions import list_host_statuses
 from flodl_tw.core.status.diagnostics import summarize_diagnostics
 from flodl_tw.core.status.progress_json import progress_view
-from flodl_tw.core.status.report import INTERRUPTED
+from flodl_tw.core.status.report import DONE, INTERRUPTED
+from flodl_tw.core.status.report_text import RESULT_NAMES
+from flodl_tw.core.status.window_json import refusals_view, window_view
 from flodl_tw.core.version import VERSION
 from flodl_tw.forwarding.factory import ForwardFactory
 from flodl_tw.mux.factory import MuxFactory
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.timers import PendingCall, after
+from flodl_tw.web.host_requirements import find_host_requirements
 
 if TYPE_CHECKING:
     from flodl_tw.core.status.run_types import DiagnosedRunView, RunView
 
 MAX_LISTED_HOSTS: Final = 2000
 WAIT_STEP_SECS: Final = 5
+DISPLAY_NAMES: Final = {DONE: RESULT_NAMES[DONE], **ACTIVITY_NAMES, **HOST_STATE_NAMES}
 COOLDOWN_FACTOR: Final = 8
 """The pause after a render is this multiple of its duration, up to 1 s. It leaves the reactor time to serve hosts."""
 
@@ -50,9 +58,19 @@ def build_result_view(controller: Controller, job_id: str | None) -> dict[str, o
 
 
 class RunJson:
-    """Renders ``run.json`` and caches it for up to a second, or until its ETag changes."""
+    """Renders ``run.json`` and caches it for up to a second, or until its ETag changes.
 
-    def __init__(self, controller: Controller, mux: MuxFactory, job_id: str | None = None) -> None:
+    ``join_endpoint`` returns the address that hosts connect to.
+    """
+
+    def __init__(
+        self,
+        controller: Controller,
+        mux: MuxFactory,
+        job_id: str | None = None,
+        join_endpoint: Callable[[], str | None] = lambda: None,
+    ) -> None:
+        self._join_endpoint = join_endpoint
         self._job_id = job_id
         self._controller = controller
         self._mux = mux
@@ -93,10 +111,11 @@ class RunJson:
         failover = f"-{len(sessions.awaited)}-{bool(sessions.save_error)}" if sessions else ""
         activity = "" if current_round is None else self._controller.build_report().activity
         parts = (run.run_id, seq, links, reported, rejected, unreachable, wait_steps, idle, progress, activity)
+        overdue = "-overdue" if run.is_open and run.window.countdowns()[0] is None else ""
         stop = "-stopping" if self._controller.reporter.report.is_stopping else ""
         steps = self._controller.reporter.report.steps
         step = "" if steps is None else f"-{hash(steps):x}-{self._measure_step_pause() // WAIT_STEP_SECS}"
-        return "-".join(map(str, parts)) + failover + stop + step
+        return "-".join(map(str, parts)) + overdue + failover + stop + step
 
     def body(self) -> bytes:
         started = self._controller.clock.seconds()
@@ -131,16 +150,16 @@ class RunJson:
     def _render(self) -> str:
         run = self._controller.run
         cached = self._hosts
-        roster = list(islice(run.ledger.roster(), MAX_LISTED_HOSTS))
+        last_world = run_json.find_last_world(run, self._controller.reporter.report)
+        roster = list(islice(last_world.members.items() if last_world else run.ledger.roster(), MAX_LISTED_HOSTS))
         self._hosts = {member: cached.get(member) or encode_json(run_json.host_view(member)) for member, _ in roster}
-        views = {member.host: _live_view(run, member, ranks, self._get_exits(member)) for member, ranks in roster}
-        head = self._head()
-        hosts = {
-            "members": [
-                {"host": member.host, "joined_at_secs": round(member.joined_at, 3), **views[member.host]}
-                for member, _ in roster
-            ]
-        }
+        if last_world is None:
+            views = {member.host: _live_view(run, member, ranks, self._get_exits(member)) for member, ranks in roster}
+        else:
+            views = {member.host: _leaving_view(run, member, last_world) for member, _ in roster}
+
+        head = self._head(last_world)
+        hosts = {"members": [{"host": host, **view} for host, view in views.items()]}
         head |= summarize_diagnostics(cast("RunView", head | hosts), self._measure_step_pause())
         is_stalled = head["stalled_secs"] is not None
         head["steps"] = run_json.steps_view(self._controller.reporter.report, is_stalled=is_stalled)
@@ -165,17 +184,18 @@ class RunJson:
             self._exits[member] = run_json.exits_view(member, run.round)
         return self._exits[member]
 
-    def _head(self) -> dict[str, object]:
+    def _head(self, last_world: Round | None) -> dict[str, object]:
         """Return every field of ``run.json`` except the list of hosts."""
         controller = self._controller
         run = self._controller.run
-        ledger = run.ledger
         now = controller.clock.seconds()
+        shown_round = run.round or last_world
         return {
             "seq": controller.journal.seq,
             "version": VERSION,
             **self._summarize(),
             "job_id": self._job_id,
+            "display_names": DISPLAY_NAMES,
             "report": controller.report_view(),
             "on_loss": run.failure_action,
             "no_round": run.restart_blocker(),
@@ -184,32 +204,38 @@ class RunJson:
             "began_at": round(controller.started_at, 3),
             "now": round(controller.journal.wall_clock(), 3),
             "phases": controller.timeline.phases(now),
-            "window": run_json.window_view(
-                run.window,
-                is_open=run.is_open,
+            "window": window_view(
+                run,
                 credentialed=controller.credentialed,
-                is_idle=run.is_idle,
                 interrupted=controller.reporter.interrupted_hosts,
+                is_stopping=controller.reporter.report.is_stopping,
             ),
-            "joined_ranks": ledger.world_ranks,
-            "joined_hosts": ledger.joined_hosts - len(ledger.spares),
+            "join_commands": self._list_join_commands(),
+            **_count_members(run, last_world),
             "curve": controller.timeline.curve(),
-            "more_members": max(0, ledger.joined_hosts - MAX_LISTED_HOSTS),
-            "facts": run_json.constraints_view(ledger),
-            "refusals": run_json.refusals_view(run.window),
+            "facts": run_json.constraints_view(run.ledger),
+            "refusals": refusals_view(run.window),
             "connections": self._connections(),
             "channels": self._channels(),
             "coordinator": _coordinator_view(run),
             "store": None if run.store is None else run.store.view(),
-            "progress": progress_view(run),
+            "progress": shown_round and progress_view(run, shown_round),
             "failover": controller.sessions and controller.sessions.view(run),
             "outage_timeout_secs": run.settings.outage_secs,
             "limits": asdict(self._mux.limits),
+            "last_run": controller.last_result and run_json.last_run_view(controller.last_result),
             "previous": [
                 {**view, "lines": list_cause_lines(end.cause) if end.cause else []}
                 for view, end in zip(controller.previous_runs(), controller.results, strict=True)
             ],
         }
+
+    def _list_join_commands(self) -> tuple[str, ...]:
+        if self._job_id or not self._controller.run.is_open:
+            return ()
+        # The client may use an address that hosts cannot reach, such as loopback or a tunnel.
+        endpoint = self._join_endpoint() or PROXY_ENDPOINT
+        return format_join_commands(endpoint, find_host_requirements(self._controller, self._mux))
 
     def _summarize(self) -> dict[str, object]:
         run = self._controller.run
@@ -245,6 +271,17 @@ class RunJson:
         }
 
 
+def _count_members(run: Run, last_world: Round | None) -> dict[str, int]:
+    if last_world is None:
+        ranks = run.ledger.world_ranks
+        hosts = run.ledger.joined_hosts - len(run.ledger.spares)
+        members = run.ledger.joined_hosts
+    else:
+        ranks = last_world.world.world_size
+        hosts = members = len(last_world.members)
+    return {"joined_ranks": ranks, "joined_hosts": hosts, "more_members": max(0, members - MAX_LISTED_HOSTS)}
+
+
 def _stopping_view(run: Run) -> dict[str, object] | None:
     hosts = run.grace.list_stopping_hosts()
     if not hosts:
@@ -274,3 +311,9 @@ def _live_view(run: Run, member: Member, ranks: range, exits: list[dict[str, obj
         "rtt_ms": None if rtt is None else round(rtt, 3),
         "exits": exits,
     }
+
+
+def _leaving_view(run: Run, member: Member, last_world: Round) -> dict[str, object]:
+    """Return a host of the last world. However its ranks have ended, it has not failed."""
+    view = _live_view(run, member, last_world.members[member], run_json.exits_view(member, last_world))
+    return view | {"state": "getting-ready" if member in run.links else "aborted"}

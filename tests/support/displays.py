@@ -1,4 +1,4 @@
-"""The text that ``status``, the reports and the dashboard without scripts show for an in-memory world."""
+"""The text that ``status`` and the reports show for an in-memory world."""
 
 import html
 import re
@@ -8,8 +8,6 @@ from flodl_tw.cli.report_html import format_html
 from flodl_tw.cli.status import show_status
 from flodl_tw.core.status.report_text import format_report
 from flodl_tw.core.wire.extensions import Ready
-from flodl_tw.web.page import Dashboard
-from flodl_tw.web.run_json import RunJson
 from tests.support.operator_commands import OperatorTestCase
 from tests.unit.core.run.reporting import ReportingWorld
 
@@ -47,6 +45,4 @@ class DisplayTestCase(OperatorTestCase):
 
     def list_displays(self, world):
         report = self.build_report(world)
-        dashboard = Dashboard(RunJson(world.harness.controller, world.harness.front)).body("head:1").decode()
-        pages = map(strip_markup, (format_html(report), dashboard))
-        return [self.format_status(world), "\n".join(format_report(report)), *pages]
+        return [self.format_status(world), "\n".join(format_report(report)), strip_markup(format_html(report))]

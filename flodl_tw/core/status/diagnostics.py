@@ -26,7 +26,6 @@ from flodl_tw.core.status.conditions import (
     get_run_status,
     is_aborted,
     is_interrupted,
-    is_refusal_current,
     is_stopping,
 )
 from flodl_tw.core.store.key_owners import find_key_owner
@@ -50,10 +49,6 @@ MAX_LISTED_HOSTS: Final = 8
 MAX_DIAGNOSTICS: Final = 20
 LONG_WAIT_SECS: Final = 10
 """Shorter waits in the store are normal and not reported."""
-_AUTH_FAILURES: Final = {
-    "no-token": ("had no token", "pass --token-file on the missing hosts"),
-    "wrong-token": ("had a wrong token", "copy the controller's token file to the missing hosts"),
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +73,7 @@ def summarize_diagnostics(run: RunView, step_pause_secs: int = 0) -> dict[str, o
     """
     diagnostics = list(islice(find_diagnostics(run), MAX_DIAGNOSTICS))
     secs = stalled_secs(run)
-    status = get_run_status(run, is_stalled=secs is not None)
+    status = get_run_status(run, is_stalled=secs is not None, have_steps_paused=step_pause_secs > 0)
 
     lines = _explain_end_or_wait(run, status)
     if not lines and (worst := _find_obstacle(run)):
@@ -172,10 +167,6 @@ def _has_visible_group(run: RunView) -> bool:
 
 def _describe_startup(run: RunView) -> str:
     rounds = run["report"]["rounds"]
-    steps = rounds[-1]["steps"] if rounds else None
-    if steps and steps["step"] > steps["first_step"]:
-        return "the program reports steps, but no collective has been seen yet"
-
     progress = run.get("progress")
     has_group = progress and progress["monitored"]
     has_steps = any(each["steps"] for each in rounds)
@@ -379,13 +370,12 @@ def _needs_hosts(run: RunView) -> bool:
 
 def _check_refusals(run: RunView) -> Iterator[Diagnostic]:
     """Report by code the hosts that are kept out. Once the world has formed, this is harmless and omits members."""
-    # The keys must match a refusal's host, which is sanitized like this and has no quotes.
-    joined_at = {quote_name(member["host"])[1:-1]: member["joined_at_secs"] for member in run["members"]}
+    # The names must match a refusal's host, which is sanitized like this and has no quotes.
+    joined = {quote_name(member["host"])[1:-1] for member in run["members"]}
     needs_hosts = _needs_hosts(run)
     refused_by_code: dict[str, list[RefusalView]] = {}
     for item in run["refusals"]:
-        since = joined_at.get(item["host"])
-        if is_refusal_current(item["code"], item["at_secs"], since) and (needs_hosts or since is None):
+        if item["is_current"] and (needs_hosts or item["host"] not in joined):
             refused_by_code.setdefault(item["code"], []).append(item)
 
     for code, refused in refused_by_code.items():
@@ -416,12 +406,13 @@ def _format_hint(run: RunView, refused: Sequence[RefusalView]) -> str:
 
 
 def _check_auth_failures(run: RunView) -> Iterator[Diagnostic]:
-    for end, (problem, hint) in _AUTH_FAILURES.items():
-        count = run["connections"]["ended"].get(end, 0)
-        if count and _needs_hosts(run):
-            yield Diagnostic(
-                (), f"{format_count(count, 'connection')} {problem}", f"{hint}; the log has their addresses"
-            )
+    if not _needs_hosts(run):
+        return
+    hint = (
+        "pass a copy of the controller's token file to --token-file on the missing hosts; the log has their addresses"
+    )
+    if problems := run["window"]["auth_problems"]:
+        yield Diagnostic((), f"connections had {' or '.join(problems)}", hint)
 
 
 def _check_store_waits(run: RunView) -> Iterator[Diagnostic]:

@@ -21,7 +21,6 @@ class ExitView(TypedDict):
 
 class MemberView(TypedDict):
     host: str
-    joined_at_secs: float
     ranks: Sequence[int]
     state: str
     link: str
@@ -45,7 +44,6 @@ class StopView(TypedDict, total=False):
 
 
 class StepsView(TypedDict):
-    first_step: int
     step: int
 
 
@@ -63,6 +61,7 @@ class ReportView(TypedDict):
 class WindowView(TypedDict):
     open: bool
     blocking_on: str | None
+    auth_problems: Sequence[str]
 
 
 class StallView(TypedDict, total=False):
@@ -119,7 +118,7 @@ class RefusalView(TypedDict):
     problem: str
     hint: str
     expected: str | None
-    at_secs: float
+    is_current: bool
 
 
 class ConstraintView(TypedDict):
@@ -128,10 +127,6 @@ class ConstraintView(TypedDict):
     set_by: str | None
     set_by_host: bool
     stated: int
-
-
-class ConnectionsView(TypedDict):
-    ended: Mapping[str, int]
 
 
 class ChannelView(TypedDict):
@@ -175,7 +170,6 @@ class RunView(TypedDict):
     refusals: Sequence[RefusalView]
     facts: Sequence[ConstraintView]
     previous: Sequence[PreviousRunView]
-    connections: ConnectionsView
     channels: Mapping[str, ChannelView]
     coordinator: CoordinatorView | None
     store: StoreView | None

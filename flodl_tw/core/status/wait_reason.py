@@ -36,6 +36,10 @@ class Obstacles:
     joined_hosts: int = 0
     min_nodes: int = 0
     """The minimum of ``--nnodes``, if that sets the quorum."""
+    missing: Sequence[str] = ()
+    """The listed hosts that have not joined, or those that the previous round has lost."""
+    node_list: str = ""
+    """Slurm's description of the job's nodes."""
 
 
 class WaitReason(NamedTuple):
@@ -63,9 +67,27 @@ def explain_wait(
         if now.joined_ranks < settings.min_rank_start:
             reason = _describe_missing_quorum(settings, now, obstacles, is_idle=is_idle, is_job=is_job)
         else:
-            reason = _describe_quorum(settings, now)
+            reason = _describe_quorum(settings, now, obstacles)
 
     return reason._replace(after="; ".join((reason.after, *_list_refusals(obstacles))))
+
+
+def describe_closing(
+    *, ranks: int, quorum: int, target: int | None, secs_left: int | None, is_manual: bool, is_idle: bool
+) -> WaitReason:
+    """Say when an open join window closes, with a countdown only if ``--join-timeout`` can close it."""
+    if is_manual:
+        return WaitReason("open until the operator starts the run")
+    if target is not None and ranks >= target:
+        return WaitReason("closes as soon as the hosts are ready")
+    if target == quorum:
+        return WaitReason("closes as soon as quorum is met")
+    if is_idle:
+        return WaitReason("its countdown starts when the first host joins")
+    if secs_left is None:
+        return WaitReason("overdue: the world forms as soon as quorum is met")
+    condition = "with quorum already met" if ranks >= quorum else "if quorum is met by then"
+    return WaitReason("closes in ", secs_left, f" s, {condition}")
 
 
 def explain_holds(holds: Collection[Hold]) -> str | None:
@@ -113,7 +135,7 @@ def _describe_missing_quorum(
         return WaitReason(f"{status}: add more hosts, ", left, " s left")
 
     if not now.joined_ranks:
-        status = f"no host has joined, and the quorum is {format_count(quorum, 'rank')}"
+        status = f"no host has joined{_name_missing(obstacles)}, and the quorum is {format_count(quorum, 'rank')}"
         if not is_job:
             status += ": run flodl-tw join on each host"
         return WaitReason(status) if is_idle else WaitReason(f"{status}, ", left, " s left")
@@ -125,15 +147,22 @@ def _describe_missing_quorum(
 
     if obstacles.joined_hosts < obstacles.min_nodes:
         missing = format_fraction(obstacles.min_nodes - obstacles.joined_hosts, obstacles.min_nodes, "node")
-        return WaitReason(f"waiting for {missing}, ", left, after)
+        return WaitReason(f"waiting for {missing}{_name_missing(obstacles)}, ", left, after)
     missing = format_count(quorum - now.joined_ranks, "rank")
-    return WaitReason(f"{missing} short of quorum {quorum}: add more hosts, ", left, after)
+    return WaitReason(f"{missing} short of quorum {quorum}{_name_missing(obstacles)}: add more hosts, ", left, after)
 
 
-def _describe_quorum(settings: WindowSettings, now: WindowStatus) -> WaitReason:
+def _name_missing(obstacles: Obstacles) -> str:
+    """Return a parenthesis with what is known of the hosts that the world lacks, if anything."""
+    if obstacles.missing:
+        return f" ({_format_hosts(obstacles.missing)} {'is' if len(obstacles.missing) == 1 else 'are'} missing)"
+    return f" (Slurm's node list is {obstacles.node_list})" if obstacles.node_list else ""
+
+
+def _describe_quorum(settings: WindowSettings, now: WindowStatus, obstacles: Obstacles) -> WaitReason:
     mode = settings.start_mode
     target = settings.target_ranks
-    met = f"quorum reached with {format_count(now.joined_ranks, 'rank')}"
+    met = f"quorum reached with {format_count(now.joined_ranks, 'rank')}{_name_missing(obstacles)}"
     if mode is StartMode.MANUAL:
         left = countdown(settings.cap_secs, now.elapsed) or 0
         return WaitReason(f"{met}: start the run (flodl-tw start), ", left, " s left")

@@ -101,6 +101,8 @@ class RefusedHost:
     refusal: Refusal
     at: float
     times: int = 1
+    is_current: bool = True
+    """Whether it can explain why the join window lacks this host."""
 
 
 class RefusedHosts:
@@ -119,12 +121,19 @@ class RefusedHosts:
         key = (host, refusal.code)
         previous = self._hosts.pop(key, None)
         times = 1 if previous is None else previous.times + 1
-        self._hosts[key] = RefusedHost(host, address, refusal, at, times)
+        is_late = refusal.code is RefusalCode.WINDOW_CLOSED
+        self._hosts[key] = RefusedHost(host, address, refusal, at, times, is_current=not is_late)
         if len(self._hosts) > MAX_RECENT_REFUSALS:
             self._hosts.popitem(last=False)
 
+    def expire(self, host: str | None = None) -> None:
+        """Mark the refusals of a host that has joined after all, or by default every refusal, as outdated."""
+        for refused in self:
+            if host in (None, refused.host):
+                refused.is_current = False
+
     def summarize(self) -> str:
-        """List the refusals that may explain a failed join window. Late arrivals are irrelevant."""
-        relevant = [refused for refused in self if refused.refusal.code is not RefusalCode.WINDOW_CLOSED]
+        """List the refusals that may explain a failed join window."""
+        relevant = [refused for refused in self if refused.is_current]
         labels = [f"{refused.host} ({refused.refusal.code.value})" for refused in relevant[-MAX_SUMMARY_REFUSALS:]]
         return f"refused hosts: {', '.join(labels)}" if labels else ""

@@ -1,12 +1,14 @@
 // DOM helpers. Strings always become text nodes, so data from hosts is never parsed as HTML.
 
-const MAX_CHARS = 600;
+import { patch } from "./patch.js";
 
-/** Truncate text and escape unprintable and bidirectional control characters. */
+const MAX_CHARS = 1000;
+
+/** Truncate text and escape unprintable and bidirectional control characters. Line breaks and joiners are text. */
 export function sanitize(text) {
   const value = String(text);
   const cut = value.length > MAX_CHARS ? `${value.slice(0, MAX_CHARS)}…` : value;
-  return cut.replace(/[\p{C}\p{Zl}\p{Zp}]/gu, (char) => `\\u{${char.codePointAt(0).toString(16)}}`);
+  return cut.replace(/(?![\n\u200c\u200d])[\p{C}\p{Zl}\p{Zp}]/gu, (char) => `\\u{${char.codePointAt(0).toString(16)}}`);
 }
 
 /** Create an element. Children that are not nodes become text. */
@@ -23,11 +25,11 @@ export function createSvg(name, attributes, ...children) {
   return element;
 }
 
-/** Create a table. A cell is a string, an element or an array of them. */
-export function table(headings, rows) {
+/** Create a table. A cell is a string, an element or an array of them. `describeRow` returns a row's properties. */
+export function table(headings, rows, describeRow = () => ({})) {
   const cell = (name, content, properties) => create(name, properties, ...[content].flat());
   const head = headings.map((heading) => cell("th", heading, { scope: "col" }));
-  const body = rows.map((row) => create("tr", {}, ...row.map((content) => cell("td", content))));
+  const body = rows.map((row, index) => create("tr", describeRow(index), ...row.map((content) => cell("td", content))));
   return create("table", {}, create("thead", {}, create("tr", {}, ...head)), create("tbody", {}, ...body));
 }
 
@@ -43,12 +45,12 @@ export function protectOptions(text) {
 }
 
 export function setSentence(element, text) {
-  if (element.textContent !== sanitize(text)) element.replaceChildren(...protectOptions(text));
+  patch(element, text ? protectOptions(text) : []);
 }
 
 const rendered = new Map();
 
-/** Rebuild a section if `value` changed. Hide it if `build` returns no elements. */
+/** Update a section if `value` changed. Hide it if `build` returns no elements. */
 export function updateSection(id, value, build) {
   const text = JSON.stringify(value);
   if (rendered.get(id) === text) return;
@@ -56,7 +58,7 @@ export function updateSection(id, value, build) {
   const children = build(value);
   const section = document.getElementById(id);
   section.hidden = !children.length;
-  section.querySelector(".body").replaceChildren(...children);
+  patch(section.querySelector(".body"), children);
 }
 
 export function pluralize(noun, count) {
@@ -82,11 +84,14 @@ export function formatSecs(secs) {
   return secs < 10 ? `${secs.toFixed(1)} s` : duration(Math.round(secs));
 }
 
-const RESULT_NAMES = JSON.parse(document.body.dataset.resultNames);
+/** Return the word that `flodl-tw status` and the report use for a status, a result or an activity. */
+export function nameStatus(run, value) {
+  return run.display_names[value] ?? value;
+}
 
-/** Return the report's word for a status or result. */
-export function nameResult(result) {
-  return RESULT_NAMES[result] ?? result;
+/** Return the sentence in one of the window's countdowns, for a document that is `age` seconds old. */
+export function formatCountdown({ before, secs, after }, age) {
+  return secs === null ? before + after : before + duration(Math.max(0, secs - age)) + after.replace(/^ s/, "");
 }
 
 /** Create one element per line of a cause's details. A long path wraps before its file name, not inside it. */
@@ -117,10 +122,4 @@ export function hasEnded(run) {
 /** Return whether the host declared a dataset or model signature, as only flodl programs do. */
 export function hasSignature(member) {
   return /[^0]/.test(member.dataset_sig) || member.model_sig !== null;
-}
-
-/** Return the word for a run, as name_run_status in core/status/conditions.py does. */
-export function nameStatus({ display_status: word, steps, round }) {
-  const hasTrained = steps?.round === round && steps.step > steps.first_step;
-  return hasTrained && ["starting", "restarting"].includes(word) ? "training" : word;
 }

@@ -1,6 +1,6 @@
 // The event list, newest first. Routine events are hidden until the user asks for them.
 
-import { counted, create, duration } from "./elements.js";
+import { counted, create, duration, nameStatus, updateSection } from "./elements.js";
 
 const MAX_EVENTS = 100;
 // The page shows causes elsewhere, so these events are collapsed to a summary.
@@ -12,37 +12,38 @@ const SUMMARIES = {
   "cause-revised": ({ round }) => `the cause of round ${round} was revised`,
   "host-fault-found": ({ hosts }) => `${hosts.length > 1 ? counted(hosts.length, "host") : hosts[0]} reported a problem`,
   "host-quarantined": ({ host }) => `${host} is quarantined`,
-  "run-ended": ({ why, lost, is_interrupted }) => why && lost && !is_interrupted && (isAborted ? "the run was aborted" : "the run has failed"),
+  "run-ended": ({ why, lost }) => why && lost && "the run has failed",
 };
 const ROUTINE = ["window-opened", "host-joined", "host-ready", "world-forms", "world-trains", "ranks-moved", "rank-exited", "coordinator-changed"];
-const toggle = create("label", {}, create("input", { type: "checkbox" }), " Show routine events");
-const body = document.querySelector("#events .body");
-const list = create("ol", { tabIndex: 0, ariaLabel: "Events, newest first" });
-let waiting = [];
-let isAborted = false;
+let events = [];
+let count = 0;
 
-/** Queue an event for the next animation frame. */
-export function showEvent({ name, data }) {
-  if (name === "operator-acted" && data.action === "abort") isAborted = true;
-  if (!waiting.length) requestAnimationFrame(write);
-  waiting.push(name === "gap" || name === "dropped" ? { text: "Some events are missing here." } : data);
+export function addEvent({ name, data }) {
+  const isGap = name === "gap" || name === "dropped";
+  const event = isGap ? { text: "Some events are missing here.", level: "warn", time: Date.now() / 1000 } : data;
+  events = [{ ...event, key: ++count }, ...events.slice(0, MAX_EVENTS - 1)];
 }
 
-function write() {
-  const lines = waiting.slice(-MAX_EVENTS).reverse().map((event) => {
-    const { time, text } = event;
-    const level = (isAborted || event.is_interrupted) && event.event === "run-ended" ? "warn" : (event.level ?? "warn");
-    const className = level === "info" && ROUTINE.includes(event.event) ? "info routine" : level;
-    const summary = SUMMARIES[event.event]?.(event);
-    const at = time ? new Date(time * 1000) : new Date();
-    const when = create("time", { dateTime: at.toISOString() }, at.toLocaleTimeString("en-GB"));
-    return create("li", { className }, when, summary ? create("details", {}, create("summary", {}, summary), text) : create("span", {}, text));
-  });
-  waiting = [];
-  list.prepend(...lines);
-  while (list.childElementCount > MAX_EVENTS) list.lastElementChild.remove();
-  if (!list.isConnected) {
-    body.replaceChildren(list, toggle);
-    document.getElementById("events").hidden = false;
+export function showEvents(run) {
+  // An event calls every end but a success a failure. Only the run knows that its user stopped it.
+  const results = [[run.run_id, run.display_status], [run.last_run?.run_id, run.last_run?.result]];
+  for (const event of events.filter(({ event: name }) => name === "run-ended")) {
+    const [, result] = results.find(([id]) => id === event.run_id) ?? [];
+    if (["aborted", "interrupted"].includes(result)) event.stop = nameStatus(run, result);
   }
+  // The end of the current run waits for the document that has its result.
+  const shown = events.filter(({ event, run_id: id, seq }) => event !== "run-ended" || id !== run.run_id || seq <= run.seq);
+  updateSection("events", shown.map(({ key, stop }) => [key, stop]), () => shown.map(createLine));
+}
+
+function createLine(event) {
+  const { key, level, stop, text } = event;
+  const at = new Date(event.time * 1000);
+  const when = create("time", { dateTime: at.toISOString() }, at.toLocaleTimeString("en-GB"));
+  if (stop) return create("li", { key, className: "warn" }, when, create("span", {}, `the run was ${stop}`));
+
+  const className = level === "info" && ROUTINE.includes(event.event) ? "info routine" : level;
+  const summary = SUMMARIES[event.event]?.(event);
+  const body = summary ? create("details", {}, create("summary", {}, summary), text) : create("span", {}, text);
+  return create("li", { key, className }, when, body);
 }

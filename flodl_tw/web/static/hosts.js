@@ -1,44 +1,27 @@
 // The host grid: one cell per host, styled by state, and details of the selected host.
 
 import { duration, create, sanitize, formatRanges, hasSignature, nameStatus, pluralize } from "./elements.js";
+import { patch } from "./patch.js";
 
 const MAX_LABELLED_HOSTS = 48;
 const MAX_NAME_CHARS = 48;
-const STATES = {
-  failed: "failed",
-  lost: "lost",
-  suspected: "suspected",
-  quarantined: "quarantined",
-  away: "away",
-  stalled: "stalled",
-  "getting-ready": "preparing",
-  in: "joined",
-  starting: "starting",
-  restarting: "restarting",
-  paused: "paused",
-  training: "training",
-  finished: "finished",
-  stopping: "stopping",
-  stopped: "stopped",
-  aborted: "aborted",
-  spare: "spare",
-};
-const grid = create("div", { id: "grid", role: "listbox", ariaLabel: "Hosts" });
-const legend = create("p", { id: "legend" });
-const detail = create("dl", { id: "detail" });
+const LEGEND_ORDER = ["failed", "lost", "silent", "suspected", "quarantined", "missing", "away", "stalled", "getting-ready", "in", "starting", "restarting", "paused", "training", "finished", "stopping", "stopped", "aborted", "spare"];
+const grid = document.getElementById("grid");
+const legend = document.getElementById("legend");
+const detail = create("dl", { id: "detail", hidden: true });
 const isWide = matchMedia("(min-width: 64rem)");
 const cells = [];
+let run = null;
 let members = [];
 export let selected = null; // A name, because indexes shift when hosts leave.
 let current = 0; // The cell that the Tab key reaches.
 
-export function showHosts(run) {
-  members = run.members.map((member) => ({ ...member, state: member.status === "starting" ? nameStatus(run) : member.status }));
-  // These are the ranks in a next world, which will not form.
-  for (const member of members) if (member.state === "stopping" && run.window.open) member.ranks = [];
-  const section = document.getElementById("hosts");
-  section.hidden = !members.length;
-  if (!grid.isConnected) section.querySelector(".body").replaceChildren(legend, grid);
+export function showHosts(latest) {
+  run = latest;
+  const joined = new Set(run.members.map(({ host }) => host));
+  const missing = run.window.missing_hosts.filter((host) => !joined.has(host));
+  members = [...run.members, ...missing.map((host) => ({ host, status: "missing", ranks: [] }))];
+  document.getElementById("hosts").hidden = !members.length;
   grid.className = members.length <= MAX_LABELLED_HOSTS ? "roomy" : "";
   grid.style.setProperty("--name-chars", Math.min(MAX_NAME_CHARS, Math.max(0, ...members.map(({ host }) => host.length))));
   showLegend(run.more_members);
@@ -53,10 +36,10 @@ export function showHosts(run) {
 
 function showLegend(more) {
   const counts = new Map();
-  for (const { state } of members) counts.set(state, (counts.get(state) ?? 0) + 1);
-  const known = Object.keys(STATES).filter((state) => counts.has(state));
-  const entry = (state) => create("span", { className: `key ${state}` }, `${counts.get(state).toLocaleString("en")} ${STATES[state]}`);
-  legend.replaceChildren(...known.map(entry), more ? `and ${more.toLocaleString("en")} more, in state.json` : "");
+  for (const { status } of members) counts.set(status, (counts.get(status) ?? 0) + 1);
+  const statuses = [...counts.keys()].sort((a, b) => LEGEND_ORDER.indexOf(a) - LEGEND_ORDER.indexOf(b));
+  const entry = (status) => create("span", { className: `key ${status}` }, `${counts.get(status).toLocaleString("en")} ${nameStatus(run, status)}`);
+  patch(legend, [...statuses.map(entry), new Text(more ? `and ${more.toLocaleString("en")} more, in state.json` : "")]);
 }
 
 function newCell() {
@@ -67,44 +50,55 @@ function newCell() {
 }
 
 function isInWorld({ state, ranks }) {
-  return ranks.length > 0 && !["spare", "quarantined"].includes(state);
+  return ranks.length > 0 && state !== "spare";
 }
 
 /** Update a host's cell only if it changed. */
-function paint({ host, state, ranks }, index) {
+function paint({ host, state, status, ranks }, index) {
+  const name = nameStatus(run, status);
   const cell = cells[index];
   const label = isInWorld({ state, ranks }) ? `${pluralize("rank", ranks.length)} ${formatRanges(ranks)}` : "";
-  const signature = `${state} ${label} ${host === selected} ${grid.className} ${host}`;
+  const signature = `${status} ${label} ${host === selected} ${grid.className} ${host}`;
   if (cell.signature === signature) return;
   cell.signature = signature;
-  cell.className = state;
+  cell.className = status;
   cell.ariaSelected = host === selected;
-  cell.title = cell.ariaLabel = sanitize([host, label, STATES[state] ?? state].filter(Boolean).join(", "));
-  cell.replaceChildren(...(grid.className ? [create("b", {}, host), create("small", {}, label || (STATES[state] ?? state))] : []));
+  cell.title = cell.ariaLabel = sanitize([host, label, name].filter(Boolean).join(", "));
+  patch(cell, grid.className ? [create("b", {}, host), create("small", {}, label || name)] : []);
 }
 
-export function selectHost(host, focus = true) {
+/** Open a host's details, or close them if `host` is null. */
+export function selectHost(host) {
   selected = host;
   const index = members.findIndex((member) => member.host === host);
-  if (index >= 0) move(index, focus);
+  if (index >= 0) move(index);
   members.forEach(paint);
   showDetail();
 }
 
-function move(index, focus) {
+function move(index) {
   cells[current].tabIndex = -1;
   current = index;
   cells[current].tabIndex = 0;
-  if (focus) cells[current].focus();
+  cells[current].focus();
+}
+
+/** Put the details beside the grid if there is room, and otherwise below it, so that they never cover a host. */
+function placeDetail() {
+  if (isWide.matches) document.querySelector(".columns > :last-child").prepend(detail);
+  else grid.after(detail);
 }
 
 function showDetail() {
   const member = members.find(({ host }) => host === selected);
-  // Beside the grid if there is room, otherwise below it, so that it never covers a host.
-  if (isWide.matches) document.querySelector(".columns > :last-child").prepend(detail);
-  else grid.after(detail);
   detail.hidden = !member;
   if (!member) return;
+  const fields = member.status === "missing" ? { Host: member.host, State: member.status } : listFields(member);
+  const rows = Object.entries(fields).filter(([, value]) => value !== null && value !== "");
+  patch(detail, rows.map(([name, value]) => create("div", {}, create("dt", {}, name), create("dd", {}, value))));
+}
+
+function listFields(member) {
   const flodlFields = {
     libtorch: member.libtorch,
     Dataset: member.dataset_sig,
@@ -112,9 +106,9 @@ function showDetail() {
     "Published run": member.run_id,
     Protocol: member.protocol,
   };
-  const fields = {
+  return {
     Host: member.host,
-    State: `${STATES[member.state] ?? member.state} (connection: ${member.link === "silent" ? "timed out" : member.link})`,
+    State: `${nameStatus(run, member.status)} (connection: ${member.link === "silent" ? "timed out" : member.link})`,
     Ranks: isInWorld(member) ? formatRanges(member.ranks) : "",
     Address: member.address,
     Devices: formatRanges(member.devices),
@@ -125,8 +119,6 @@ function showDetail() {
     "Round trip": member.rtt_ms === null ? null : `${member.rtt_ms} ms`,
     Exited: exits(member),
   };
-  const rows = Object.entries(fields).filter(([, value]) => value !== null && value !== "");
-  detail.replaceChildren(...rows.map(([name, value]) => create("div", {}, create("dt", {}, name), create("dd", {}, value))));
 }
 
 function exits({ exits: ended, ranks }) {
@@ -140,14 +132,19 @@ function repeats(labels) {
   return [...counts].map(([label, count]) => (count === 1 ? label : `${count} × ${label}`)).join(", ");
 }
 
-isWide.onchange = showDetail;
+placeDetail();
+isWide.onchange = placeDetail;
+document.addEventListener("keydown", ({ key }) => {
+  // In a dialog, the key closes only that.
+  if (key === "Escape" && !document.querySelector("dialog[open]")) selectHost(null);
+});
 grid.onclick = ({ target }) => {
   const index = cells.indexOf(target.closest("[role=option]"));
   if (index >= 0) selectHost(members[index].host);
 };
 grid.onkeydown = (event) => {
   const columns = Math.max(1, cells.findIndex((cell) => cell.offsetTop > cells[0].offsetTop));
-  const steps = { ArrowLeft: -1, ArrowRight: 1, ArrowUp: -columns, ArrowDown: columns, Home: -current, End: cells.length };
+  const steps = { ArrowLeft: -1, ArrowRight: 1, ArrowUp: -columns, ArrowDown: columns, Home: -current, End: cells.length, Enter: 0, " ": 0 };
   if (!(event.key in steps)) return;
   event.preventDefault();
   selectHost(members[Math.min(members.length - 1, Math.max(0, current + steps[event.key]))].host);

@@ -1,6 +1,8 @@
 // A dialog with a rank's logs or stacks. A token entered here stays in memory until the page is closed.
 
-import { counted, create, formatRanges } from "./elements.js";
+import { counted, create, formatRanges, hasEnded } from "./elements.js";
+import { patch } from "./patch.js";
+import { RankLog } from "./rank-log.js";
 import { TokenPrompt } from "./token.js";
 
 const POLL_MS = 2000;
@@ -12,42 +14,50 @@ const content = create("div", { className: "content", tabIndex: 0 });
 const refresh = create("button", { onclick: load }, "Refresh");
 const close = create("button", { autofocus: true, onclick: () => dialog.close() }, "Close");
 const dialog = create("dialog", { id: "inspector" }, title, form, prompt.errorLine, content, create("p", { className: "buttons" }, refresh, close));
-let target = null;
+let request = null; // The request for stacks, or null if the dialog shows `log`.
+let log = null;
 let generation = 0; // Invalidates the responses and timers of earlier loads.
-let rendered = "";
 
 /** Show `kind` ("logs" or "stacks") for a rank, or for all ranks if it is null. */
 export function inspect(kind, rank) {
-  target = { kind, rank };
+  const send = (body) => prompt.post(kind, body, rank === null ? kind : `${kind} --rank ${rank}`);
+  request = kind === "stacks" ? () => send(JSON.stringify({ rank })) : null;
+  log = kind === "logs" ? new RankLog(rank, send) : null;
+
   title.textContent = dialog.ariaLabel = rank === null ? "Stacks of all ranks" : `${kind === "logs" ? "Logs" : "Stack"} of rank ${rank}`;
-  prompt.errorLine.textContent = rendered = "";
+  prompt.errorLine.textContent = "";
   content.replaceChildren("Loading…");
   document.body.append(dialog);
   dialog.showModal();
   load();
 }
 
-async function load() {
-  const current = ++generation;
-  const { kind, rank } = target;
-  const result = await prompt.post(kind, JSON.stringify({ rank }), rank === null ? kind : `${kind} --rank ${rank}`);
-  if (current !== generation) return;
-  if (!result) {
-    if (!rendered) content.replaceChildren();
-    return;
-  }
-  render(result);
-  if (kind === "logs" && !result.ended) setTimeout(() => current === generation && dialog.open && load(), POLL_MS);
+/** Read the last lines of an open log before the controller exits. `final` is its last document. */
+export async function readLastLogs(final) {
+  if (!dialog.open || !log || prompt.isAsking) return;
+  await load();
+  if (hasEnded(final)) generation++;
 }
 
-function render(result) {
-  const text = JSON.stringify(result);
-  const isSelecting = !getSelection().isCollapsed && content.contains(getSelection().anchorNode);
-  if (text === rendered || isSelecting) return;
-  rendered = text;
-  const isAtEnd = content.scrollTop + content.clientHeight >= content.scrollHeight - 4;
-  content.replaceChildren(...(result.groups?.flatMap(renderGroup) ?? result.rounds.flatMap((part) => renderRound(part, result.rounds.at(-1).run_id))));
-  if (result.rounds && isAtEnd) content.scrollTop = content.scrollHeight;
+function load() {
+  return log ? loadLogs(++generation) : loadStacks(++generation);
+}
+
+async function loadStacks(current) {
+  const result = await request();
+  if (current !== generation) return;
+  if (result) patch(content, result.groups.flatMap(renderGroup));
+  else if (!content.childElementCount) content.replaceChildren();
+}
+
+async function loadLogs(current) {
+  await log.read();
+  if (current !== generation) return;
+  const render = () => patch(content, log.rounds.flatMap((part) => renderRound(part, log.rounds.at(-1).run_id)));
+  log.show(() => content, render);
+
+  // An error may pass, as in a failover. A request for the token needs the user.
+  if (!prompt.isAsking) setTimeout(() => current === generation && dialog.open && load(), POLL_MS);
 }
 
 function formatFrame({ file, line, function: name, code, is_changed: isChanged }) {
@@ -65,14 +75,14 @@ function renderGroup({ ranks, hosts, suspected, frames, handled, error }) {
   return block(heading, suspected, error ? [`No stack: ${error}`] : lines);
 }
 
-function renderRound({ run_id: id, round, host, failed, skipped_bytes: skipped, lines, error }, latestId) {
-  const heading = `${failed ? "Failed round" : "Round"} ${round}${id === latestId ? "" : " of an earlier run"} on ${host}${skipped ? `, after ${counted(skipped, "byte")}` : ""}`;
-  return block(heading, failed, lines.length ? lines : [error ?? "No output yet."]);
+function renderRound({ key, run_id: id, round, host, failed, isCut, lines, error }, latestId) {
+  const heading = `${failed ? "Failed round" : "Round"} ${round}${id === latestId ? "" : " of an earlier run"} on ${host}${isCut ? ", last lines" : ""}`;
+  return block(heading, failed, lines.length ? lines : [error ?? "No output yet."], key);
 }
 
 /** The controller has already escaped control characters in `lines`. */
-function block(heading, isMarked, lines) {
-  return [create("h3", { className: isMarked ? "odd" : "" }, heading), create("pre", { textContent: lines.join("\n") })];
+function block(heading, isMarked, lines, key = "") {
+  return [create("h3", { key, className: isMarked ? "odd" : "" }, heading), create("pre", { key, textContent: lines.join("\n") })];
 }
 
 form.onsubmit = (event) => {

@@ -21,7 +21,7 @@ let action = null;
 const ACTIONS = {
   start: {
     name: "Start",
-    isVisible: () => run.window.open && run.window.start !== "auto" && !run.window.armed,
+    isVisible: () => run.window.open && !run.report.stop && run.window.start !== "auto" && !run.window.armed,
     blocker: () => (run.joined_ranks < run.window.quorum ? `The quorum of ${counted(run.window.quorum, "rank")} is not met.` : ""),
     describe: () => "Closes the join window and starts with the hosts that have joined.",
     done: () => "Started.",
@@ -44,14 +44,22 @@ const buttons = Object.entries(ACTIONS).map(([name, { name: label }]) => create(
 bar.append(...buttons, statusLine);
 
 export function updateButtons(latest) {
-  if (run && run.round !== latest.round) statusLine.textContent = "";
+  const isNextRun = run !== null && run.run_id !== latest.run_id;
+  if (isNextRun || run?.round !== latest.round) statusLine.textContent = "";
   run = latest;
+  // Confirming would act on another run than the one that the dialog describes, or on none.
+  if (dialog.open && (isNextRun || !ACTIONS[action].isVisible())) closeConfirmation();
+
   for (const button of buttons) {
     const { isVisible, blocker } = ACTIONS[button.id];
     button.hidden = !isVisible();
     button.title = blocker?.() ?? "";
     button.disabled = Boolean(button.title);
   }
+}
+
+export function closeConfirmation() {
+  dialog.close();
 }
 
 function confirmAction(name) {

@@ -1,66 +1,85 @@
-// The latest output of rank 0. Each request asks one host for only the new bytes, and a hidden page sends none.
+// The latest output of rank 0, or of the rank that failed the run. A hidden page reads it only at the end.
 
-import { create, updateSection } from "./elements.js";
+import { create, hasEnded, setText, updateSection } from "./elements.js";
 import { inspect, prompt } from "./inspector.js";
+import { RankLog } from "./rank-log.js";
 import { post } from "./token.js";
 
 const POLL_MS = 3_000;
 const RETRY_MS = 15_000;
-const MAX_LINES = 12;
 const MAX_LINE_CHARS = 600;
-let rounds = [];
+const section = document.getElementById("output");
+let log = new RankLog(0, send);
+let run = null;
 let refusal = null;
+let isConnected = true;
 let hasAllOutput = false;
 let isLoading = false;
 let dueAt = 0;
 let loadedStage = "";
 
-/** Load new output if it is due, or if the round or phase has changed. */
-export async function pollOutput(run, isConnected) {
-  const stage = `${run.round} ${run.phase}`;
-  const isDue = stage !== loadedStage || performance.now() >= dueAt;
+async function send(body) {
+  const token = prompt.acceptedToken;
+  const reply = await post("logs", body, token);
+  const result = (await reply?.json().catch(() => null)) ?? null;
+  if (reply) refusal = reply.status === 403 ? { token, needsToken: result?.needs_token } : null;
+  return result;
+}
+
+function canRead() {
+  const hasRanks = run.report.rounds.length > 0 || run.last_run !== null;
   // After a refusal, wait until the user has entered the token in the dialog.
-  const canRead = refusal?.token !== prompt.acceptedToken;
-  if (run.report.rounds.length && isConnected && isDue && canRead && !hasAllOutput && !isLoading && !document.hidden) {
-    [isLoading, loadedStage] = [true, stage];
-    const isHealthy = await load(run.run_id);
-    [isLoading, dueAt] = [false, performance.now() + (isHealthy || refusal ? POLL_MS : RETRY_MS)];
-  } else if (!isLoading) show(isConnected);
+  return hasRanks && refusal?.token !== prompt.acceptedToken;
+}
+
+/** Load new output if it is due, or if the round or phase has changed. */
+export async function pollOutput(latest, isReachable) {
+  run = latest;
+  isConnected = isReachable;
+  const stage = `${run.run_id} ${run.round} ${run.phase} ${run.failure_cause?.rank}`;
+  const isDue = stage !== loadedStage || performance.now() >= dueAt;
+  if (isDue && isConnected && canRead() && !isLoading && !document.hidden) {
+    isLoading = true;
+    loadedStage = stage;
+    const isHealthy = await load();
+    isLoading = false;
+    dueAt = performance.now() + (isHealthy || refusal ? POLL_MS : RETRY_MS);
+  }
+  show();
+}
+
+/** Read the last lines before the controller exits. `final` is its last document. */
+export async function readLastOutput(final) {
+  run = final;
+  if (canRead()) await load();
+  show();
 }
 
 /** Return whether the controller and the host replied. */
-async function load(runId) {
-  const token = prompt.acceptedToken;
-  // A progress bar on the last line is read again, and replaced.
-  const offsets = Object.fromEntries(rounds.map(({ key, bar_offset: offset }) => [key, offset]));
-  const reply = await post("logs", JSON.stringify({ rank: 0, offsets }), token);
-  const result = (await reply?.json().catch(() => null)) ?? {};
-  refusal = reply?.status === 403 ? { token, needsToken: result.needs_token } : null;
-  if (result.rounds) {
-    rounds = result.rounds.map((part) => {
-      const last = rounds.find(({ key }) => key === part.key);
-      if (last && !part.lines.length) return { ...last, error: part.error };
-      const earlier = last?.lines.slice(0, last.bar_offset < last.offset ? -1 : undefined) ?? [];
-      return { ...part, lines: part.run_id === runId ? [...earlier, ...part.lines].slice(-MAX_LINES) : [] };
-    });
-    hasAllOutput = result.ended;
-  }
-  show(true);
-  return Boolean(result.rounds) && !rounds.at(-1)?.error;
+async function load() {
+  const rank = run.failure_cause?.rank ?? 0;
+  if (rank !== log.rank) log = new RankLog(rank, send);
+  const isLast = hasEnded(run);
+  const result = await log.read();
+  if (result?.rounds) hasAllOutput = result.ended || isLast;
+  return Boolean(result?.rounds) && !log.rounds.at(-1)?.error;
 }
 
-function show(isConnected) {
-  const section = document.getElementById("output");
-  // Replacing the text would clear the user's selection.
-  if (!getSelection().isCollapsed && section.contains(getSelection().anchorNode)) return;
-  const { round, host, lines } = rounds.findLast((part) => part.lines.length) ?? {};
-  const isIncomplete = !hasAllOutput && (!isConnected || Boolean(rounds.at(-1)?.error));
-  updateSection("output", [round, lines, isIncomplete, Boolean(refusal?.needsToken && isConnected)], ([, , , needsToken]) => {
-    if (needsToken) return [create("button", { onclick: () => inspect("logs", 0) }, "Enter the token to see it")];
-    if (!lines) return [];
+function show() {
+  const needsToken = Boolean(refusal?.needsToken && isConnected);
+  const part = log.rounds.findLast(({ lines }) => lines.length);
+  const isIncomplete = (!hasAllOutput && !isConnected) || Boolean(log.rounds.at(-1)?.error);
+  setText(section.querySelector("h2"), `Output of rank ${log.rank}`);
+
+  const build = () => {
+    if (needsToken) return [create("button", { onclick: () => inspect("logs", log.rank) }, "Enter the token to see it")];
+    if (!part) return [];
     // The controller has already escaped control characters.
-    const textContent = lines.map((line) => (line.length > MAX_LINE_CHARS ? `${line.slice(0, MAX_LINE_CHARS)}…` : line)).join("\n");
-    const note = `Round ${round} on ${host}.${isIncomplete ? " The last lines may be missing." : ""}`;
+    const textContent = part.lines.map((line) => (line.length > MAX_LINE_CHARS ? `${line.slice(0, MAX_LINE_CHARS)}…` : line)).join("\n");
+    const origin = `Round ${part.round}${part.run_id === run.run_id ? "" : " of an earlier run"} on ${part.host}.`;
+    const note = isIncomplete ? `${origin} The last lines may be missing.` : origin;
     return [create("div", { className: "tail", tabIndex: 0 }, create("pre", { textContent })), create("small", {}, note)];
-  });
+  };
+  const state = [log.rank, part?.key, part?.offset, run.run_id, isIncomplete, needsToken];
+  log.show(() => section.querySelector(".tail"), () => updateSection("output", state, build));
 }

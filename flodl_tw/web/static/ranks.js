@@ -6,10 +6,12 @@ import { inspect } from "./inspector.js";
 const MAX_ROWS = 64;
 const [WIDTH, HEIGHT] = [400, 100];
 const STATES = { T: "stopped", t: "traced", D: "waiting for I/O", Z: "exited" };
-const filter = create("input", { type: "search", placeholder: "Rank or host", ariaLabel: "Filter by rank or host", oninput: () => showRanks(run) });
-const allStacks = create("button", { id: "all-stacks", onclick: () => inspect("stacks", null) }, "All stacks");
-document.querySelector("#ranks h2").after(create("p", { className: "tools" }, filter, allStacks));
+const ABSENT = ["lost", "away", "silent"];
+const filter = document.querySelector("#ranks input");
+const allStacks = document.getElementById("all-stacks");
 let run = null;
+filter.oninput = () => showRanks(run);
+allStacks.onclick = () => inspect("stacks", null);
 
 /** Yield the ranks with measurements, suspects first, and then all others. */
 function* listRanks() {
@@ -28,10 +30,10 @@ function describe({ rank, host, state, monitored, finished }, exits, hostStatus)
   if (run.status === "interrupted") return "stopped";
   if (cause?.rank === rank) return !cause.is_certain ? "suspected" : cause.kind === "hang" ? "hung" : "failed";
   if (exits.has(rank)) return !exits.get(rank) ? "finished" : hostStatus === "stopped" ? "stopped" : "failed";
-  if (hostStatus === "lost" || hostStatus === "away") return hostStatus;
+  if (ABSENT.includes(hostStatus)) return nameStatus(run, hostStatus);
   if (run.phase !== "training") return cause ? "stopped" : "–";
   if (stall?.rank === rank && stall.suspects.includes(host)) return "suspected";
-  if (run.status === "starting") return STATES[state] ?? nameStatus(run);
+  if (run.status === "starting") return STATES[state] ?? (hostStatus === "restarting" ? hostStatus : "starting");
   if (straggler?.rank === rank) return "straggler";
   if (monitored === undefined && omitted && run.progress.monitored) return "–";
   return STATES[state] ?? (finished ? "finishing" : !monitored ? "not monitored" : stall ? "stalled" : run.status === "paused" ? "paused" : "training");
@@ -45,23 +47,25 @@ export function showRanks(latest) {
   const exits = new Map(run.members.flatMap((member) => member.exits.map(({ rank, code }) => [rank, code])));
   const statuses = new Map(run.members.map(({ host, status }) => [host, status]));
   const rows = matches.slice(0, MAX_ROWS).map((item) => {
-    const format = (value, toText) => (isLive && !exits.has(item.rank) && Number.isFinite(value) ? toText(value) : "–");
+    const isMeasured = isLive && !exits.has(item.rank) && !ABSENT.includes(statuses.get(item.host));
+    const format = (value, toText) => (isMeasured && Number.isFinite(value) ? toText(value) : "–");
     const usage = [format(item.cpu_percent, (percent) => `${Math.round(percent)}%`), format(item.rss_bytes, formatBytes)];
     return [item.rank, item.host, describe(item, exits, statuses.get(item.host)), item.pid ?? "–", format(item.idle_secs, (secs) => `${duration(secs)} ago`), ...usage];
   });
   allStacks.hidden = !isLive;
-  const focused = document.activeElement;
   updateSection("ranks", [rows, matches.length, isLive, Boolean(run.progress)], () => {
     if (!run.progress) return [];
     const buttons = (rank) => [button("logs", "Logs", rank), isLive ? button("stacks", "Stack", rank) : ""];
-    const element = table(["Rank", "Host", "State", "PID", "Last progress", "CPU", "Memory", "Show"], rows.map((row) => [...row, buttons(row[0])]));
+    const describeRow = (index) => {
+      const [rank, host, state] = rows[index];
+      const isOdd = ["suspected", "hung", "failed", "lost"].includes(state) || statuses.get(host) === "silent";
+      return { key: rank, className: isOdd ? "odd" : "" };
+    };
+    const element = table(["Rank", "Host", "State", "PID", "Last progress", "CPU", "Memory", "Show"], rows.map((row) => [...row, buttons(row[0])]), describeRow);
     rows.forEach(([, host], index) => (element.tBodies[0].rows[index].cells[1].title = sanitize(host)));
-    rows.forEach(([, , state], index) => element.tBodies[0].rows[index].classList.toggle("odd", ["suspected", "hung", "failed", "lost"].includes(state)));
     const more = matches.length - rows.length;
     return [element, create("small", {}, more ? `Filter to see ${counted(more, "more rank")}.` : rows.length ? "" : "No rank matches.")];
   });
-  // Rebuilding the table must not take the focus from a keyboard user.
-  if (!focused.isConnected) document.getElementById(focused.id)?.focus({ preventScroll: true });
 }
 
 function button(kind, label, rank) {

@@ -1,17 +1,35 @@
-// Dashboard sections, each rebuilt only when its data changes.
+// Dashboard sections, each updated only when its data changes.
 
 import { selectHost } from "./hosts.js";
-import { counted, createLines, createSvg, duration, formatSecs, pluralize, updateSection, create, protectOptions, sanitize, setSentence, hasEnded, hasSignature, table } from "./elements.js";
+import { counted, createLines, createSvg, duration, formatCountdown, formatSecs, nameStatus, pluralize, updateSection, create, protectOptions, setSentence, hasEnded, hasSignature, table } from "./elements.js";
+import { patch } from "./patch.js";
 
 /** Show the headline, advancing its countdown by the document's `age` in seconds. */
 export function showHeadline(run, age) {
   const countdown = run.failure || run.report.stop ? null : run.window.countdown;
-  const text = countdown ? countdown.before + duration(Math.max(0, countdown.secs - age)) + countdown.after.replace(/^ s/, "") : run.headline;
-  const details = document.getElementById("details");
-  setSentence(document.getElementById("headline"), text);
-  // Replacing unchanged lines would clear the user's selection.
-  if (details.textContent !== run.details.map(sanitize).join("")) details.replaceChildren(...createLines(run.details));
+  setSentence(document.getElementById("headline"), countdown ? formatCountdown(countdown, age) : run.headline);
+  patch(document.getElementById("details"), createLines(run.details));
   setSentence(document.getElementById("hint"), run.troubles.find((item) => item.is_headline)?.todo ?? "");
+}
+
+/** Show the result of the run that preceded this one on the same controller. */
+export function showLastRun(run) {
+  updateSection("previous", run.last_run, (last) => {
+    if (!last) return [];
+    const title = create("span", { className: `key ${last.result}` }, `Previous run ${last.run_id}: ${nameStatus(run, last.result)}`);
+    if (!last.lines.length) return [title];
+    return [create("details", { key: last.run_id }, create("summary", {}, title), create("div", { className: "lines" }, ...createLines(last.lines)))];
+  });
+}
+
+export function showJoinCommands(run) {
+  updateSection("join", run.join_commands, (commands) => commands.map((command) => create("p", {}, create("code", {}, command), create("button", { onclick: copyCommand }, "Copy"))));
+}
+
+function copyCommand({ target }) {
+  // The Clipboard API requires HTTPS. If copying fails, the text stays selected.
+  getSelection().selectAllChildren(target.previousSibling);
+  target.textContent = document.execCommand("copy") ? "Copied" : "Press Ctrl-C";
 }
 
 export function showDiagnostics(run) {
@@ -27,25 +45,21 @@ export function showDiagnostics(run) {
 }
 
 function hosts(who, more) {
-  const names = who.map(([host, known]) => create(known ? "button" : "span", { className: "host", onclick: () => known && selectHost(host) }, host));
+  const names = who.map(([host, known]) => create(known ? "button" : "span", { key: host, className: "host", onclick: () => known && selectHost(host) }, host));
   return [...names, ...(more ? [`and ${more} more`] : [])];
 }
 
 export function showStats(run, age) {
   const { window, report } = run;
-  const left = (secs) => duration(Math.max(0, (secs ?? 0) - age));
   const count = (value, noun, suffix = "") => [pluralize(noun, value) + suffix, value.toLocaleString("en")];
-  const isStopping = run.display_status === "stopping";
-  const isJoining = window.open && !isStopping;
-  const figures = isStopping ? [] : [count(run.joined_ranks, "rank", isJoining ? " joined" : ""), count(run.joined_hosts, "host")];
+  const isJoining = window.open && run.display_status !== "stopping";
+  const figures = [count(run.joined_ranks, "rank", isJoining ? " joined" : ""), count(run.joined_hosts, "host")];
   if (isJoining || !report.rounds.length) figures.push(["quorum", window.quorum.toLocaleString("en")]);
   if (isJoining) {
     if (window.target !== null) figures.push(["target", window.target.toLocaleString("en")]);
-    if (window.start !== "manual" && !window.idle) {
-      const hasCountdown = window.window_secs_left !== null && window.target !== window.quorum;
-      figures.push(hasCountdown ? ["window closes in", left(window.window_secs_left)] : ["window closes", "with a quorum"]);
-    }
-    if (!window.idle) figures.push(["until the maximum join timeout", left(window.cap_secs_left)]);
+    const canFail = !window.idle && window.cap_secs_left !== null;
+    if (canFail) figures.push(["until the maximum join timeout", duration(Math.max(0, window.cap_secs_left - age))]);
+    figures.push(["join window", formatCountdown(window.closing, age), "sentence"]);
   } else {
     figures.push(["elapsed", formatSecs(report.secs + age)]);
     if (run.exited_ranks && !hasEnded(run)) figures.push(count(run.exited_ranks, "rank", " exited"));
@@ -55,7 +69,7 @@ export function showStats(run, age) {
   if (report.totals.progressing || report.totals.stalled) figures.push(["longest pause in training", formatSecs(report.longest_pause_secs)]);
   if (typeof run.failover?.resumable === "boolean") figures.push(["resumable", run.failover.resumable ? "yes" : "no"]);
   if (run.coordinator) figures.push(["coordinator", run.coordinator.state]);
-  updateSection("figures", figures, () => figures.map(([name, value]) => create("div", {}, create("dt", {}, name), create("dd", {}, String(value)))));
+  updateSection("figures", figures, () => figures.map(([name, value, className = ""]) => create("div", { className }, create("dt", {}, name), create("dd", {}, String(value)))));
 }
 
 const [WIDTH, HEIGHT, MARGIN] = [400, 120, 0.05];
@@ -103,9 +117,10 @@ const CONSTRAINTS = {
 /** Group hosts with equal values. Highlight differences from the largest group and put those columns first. */
 export function showConstraints(run) {
   const declared = run.facts.filter(({ fact, stated }) => fact in CONSTRAINTS && stated).map(({ fact }) => [fact, ...CONSTRAINTS[fact]]);
+  const refusals = run.refusals.filter(({ is_current: isCurrent }) => isCurrent);
   const isFlodl = run.members.some(hasSignature);
   // A PyTorch job's other values are placeholders, which matter only if they caused a refusal.
-  const columns = declared.filter(([, , key, code]) => isFlodl || ["vendor", "nccl"].includes(key) || run.refusals.some((item) => item.code === code));
+  const columns = declared.filter(([, , key, code]) => isFlodl || ["vendor", "nccl"].includes(key) || refusals.some((item) => item.code === code));
   const groups = new Map();
   for (const member of run.members) {
     const values = columns.map(([, , key]) => member[key]);
@@ -115,7 +130,7 @@ export function showConstraints(run) {
   }
   const rows = [...groups.values()].sort((a, b) => b.hosts.length - a.hosts.length);
   const usual = rows[0]?.values ?? [];
-  for (const { host, code, value } of run.refusals) {
+  for (const { host, code, value } of refusals) {
     const values = columns.map(([, , , mismatch]) => (mismatch === code ? value : undefined));
     if (values.some(Boolean)) rows.push({ hosts: [host], refused: true, values });
   }

@@ -39,7 +39,7 @@ function createBar({ step, total_steps: total, saved_step: saved }) {
 /** Show the progress bar. The document is `age` seconds old. */
 export function showSteps(run, age, isConnected) {
   const { steps, report } = run;
-  if (!steps) return;
+  if (!steps) return updateSection("steps", null, () => []);
   const notes = [];
   if (steps.saved_step !== null) {
     const hasAge = steps.saved_at !== null && isConnected && !hasEnded(run);

@@ -25,6 +25,10 @@ export class TokenPrompt {
   errorLine = create("p", { className: "wrong", role: "alert" });
   element = create("div", { hidden: true }, this.#help, create("label", {}, "Token", this.#input));
 
+  get isAsking() {
+    return !this.element.hidden;
+  }
+
   /** Return the response, or show its error and return null. `command` does the same from a terminal. */
   async post(path, body, command) {
     const token = encodeURIComponent(this.#input.value.trim());

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import html
 import json
 import re
 import shlex
@@ -68,6 +67,9 @@ class PrintedCommandTests(AgentTestCase):
         target = f"{path}?view={controller.read_view_key()}"
         return body_of(controller.http(f"GET {target} HTTP/1.0\r\nAccept: text/html\r\n\r\n".encode())).decode()
 
+    def fetch_join_command(self, controller: Twistd) -> str:
+        return json.loads(self.fetch(controller, "/run.json"))["join_commands"][0]
+
     def test_join_and_start_commands_start_training(self) -> None:
         for options in OPTIONS:
             with self.subTest(options=options):
@@ -76,10 +78,10 @@ class PrintedCommandTests(AgentTestCase):
                 start = find_command("start", controller.stderr)
                 controller.wait_for_log(join)
                 controller.wait_for_log(start)
-                page = html.unescape(self.fetch(controller, "/"))
-                self.assertEqual(self.fill(find_command("join", page)), self.fill(join))
-                self.assertNotIn(SIGNATURE, page)
-                self.assertNotIn("s token", page)
+                shown = self.fetch_join_command(controller)
+                self.assertEqual(self.fill(shown), self.fill(join))
+                self.assertNotIn(SIGNATURE, shown)
+                self.assertNotIn("s token", shown)
                 agent = self.run_line(join)
                 controller.wait_for_state(phase="staging")
                 self.assertEqual(self.run_line(start).wait(), 0)
@@ -91,7 +93,7 @@ class PrintedCommandTests(AgentTestCase):
 
     def test_refusal_names_the_missing_option(self) -> None:
         controller = self.start_daemon(EVERYTHING)
-        join = find_command("join", html.unescape(self.fetch(controller, "/")))
+        join = self.fetch_join_command(controller)
         for omitted in ("--token-file FILE", TLS, "--dataset-sig HEX"):
             with self.subTest(omitted=omitted):
                 agent = self.run_line(join.replace(omitted, ""))

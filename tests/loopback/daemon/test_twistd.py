@@ -48,8 +48,8 @@ class RunLifecycleTests(ProcessTestCase):
             controller = self.start("--open-admission", interface=interface)
             line = controller.wait_for_log("join with: ")
             command = line.partition("join with: ")[2].partition(" (or")[0]
-            page = body_of(controller.http(b"GET / HTTP/1.1\r\nHost: localhost\r\nAccept: text/html\r\n\r\n"))
-            self.assertIn(f"<code>{command}</code>", page.decode())
+            page = body_of(controller.http(b"GET /run.json HTTP/1.0\r\n\r\n"))
+            self.assertIn(f'"{command}"', page.decode())
             controller.stop()
 
     def test_successful_run_exits_0(self) -> None:

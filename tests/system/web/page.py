@@ -38,14 +38,9 @@ class PageTestCase(AgentTestCase):
 
     def click(self, selector: str) -> None:
         """Click through WebDriver, which requires a visible element."""
-        from selenium.common.exceptions import StaleElementReferenceException
+        self.browser.driver.find_element("css selector", selector).click()
 
-        def try_click() -> bool:
-            try:
-                self.browser.driver.find_element("css selector", selector).click()
-            except StaleElementReferenceException:
-                # An update of the page has replaced the element since it was found, so nothing was clicked.
-                return False
-            return True
+    def press(self, *keys: str) -> None:
+        from selenium.webdriver import ActionChains
 
-        until(try_click, f"a click on {selector}")
+        ActionChains(self.browser.driver).send_keys(*keys).perform()

@@ -129,7 +129,7 @@ class BrowserTests(PageTestCase):
         self.browser.run(RECORD_BODIES)
         flag.touch()
         self.wait_for_text("more 0", "#output")
-        self.assertEqual(self.text("#output pre").splitlines(), [*map(str, range(11, 21)), "up 0", "more 0"])
+        self.assertEqual(self.text("#output pre").splitlines(), [*map(str, range(1, 21)), "up 0", "more 0"])
         for body in self.browser.run("return bodies"):
             self.assertRegex(body, r'^{"rank":0,"offsets":{"\w+/0":[1-9]\d*}}$')
         self.assert_no_console_errors()
@@ -238,7 +238,7 @@ class BrowserTests(PageTestCase):
         hosts = [line.partition("joined: ")[2].partition(" from")[0] for line in lines if "joined: " in line]
         self.assertEqual(hosts, ["'gpu-3'", "'gpu-2'", "'gpu-1'"])
 
-    def test_next_run_shows_the_previous_failure(self) -> None:
+    def test_next_run_shows_the_previous_result(self) -> None:
         controller = self.start_and_show("--target-ranks", "1", after_run="rearm")
         host = self.join_host(controller.port, "gpu-a")
         self.wait_for_text("Training", "h1")
@@ -247,6 +247,16 @@ class BrowserTests(PageTestCase):
         self.wait_for_text("Waiting", "h1")
         self.wait_for_text("rank 0 on gpu-a exited with code 3", "#troubles")
         self.wait_for_text("flodl-tw join", "#join")
+
+        host = self.join_host(controller.port, "gpu-a")
+        self.wait_for_text("Training", "h1")
+        self.assertRegex(self.text("#previous"), r"Previous run \w+: failed")
+        self.click("#abort")
+        host.exit_all(0)
+        host.close()
+        self.wait_for_text("succeeded", "#previous")
+        # Confirming would now abort the next run.
+        self.assertEqual(self.text("dialog[open]"), "")
 
     def test_token_is_requested_but_never_stored(self) -> None:
         controller = self.launch("--min-rank-start", "9", environ={"FLODL_JOIN_TOKEN": TOKEN}).listening()
@@ -281,14 +291,18 @@ class BrowserTests(PageTestCase):
         )
         self.assert_no_console_errors()
 
-    def test_arrow_keys_move_between_hosts(self) -> None:
-        from selenium.webdriver import ActionChains, Keys
+    def test_keys_open_a_host_move_to_another_and_close_it(self) -> None:
+        from selenium.webdriver import Keys
 
         controller = self.start_and_show("--min-rank-start", "9")
         for host in ("gpu-a", "gpu-b", "gpu-c"):
             self.join_host(controller.port, host)
         self.wait_for_text("gpu-c", "#grid")
         self.browser.run("document.querySelector('#grid [tabindex=\"0\"]').focus()")
-        ActionChains(self.browser.driver).send_keys(Keys.ARROW_RIGHT, Keys.ARROW_RIGHT).perform()
+        self.press(Keys.ENTER)
+        self.wait_for_text("gpu-a", "#detail")
+        self.press(Keys.ARROW_RIGHT, Keys.ARROW_RIGHT)
         self.wait_for_text("gpu-c", "#detail")
+        self.press(Keys.ESCAPE)
+        self.assertFalse(self.browser.run("return detail.checkVisibility()"))
         self.assertIn("gpu-c", self.browser.run("return document.activeElement.ariaLabel"))

@@ -23,22 +23,18 @@ from flodl_tw.core.wire.extensions import Departing
 from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS, NO_OPTIONS
 from flodl_tw.launch.job import build_run_settings
 from flodl_tw.testing import ClockedController
-from flodl_tw.web.page import Dashboard
 from flodl_tw.web.run_json import RunJson
 from tests.support.agent_dial import AgentDial
-from tests.support.displays import strip_markup
 from tests.support.http_messages import HttpResponse, build_request
 from tests.support.in_memory import HYBRID, MANUAL, join_hosts, window
 from tests.support.operator_commands import LOOPBACK, OperatorTestCase
 
 
 class ModeTests(OperatorTestCase):
-    def read_displays(self, server):
-        """Return the text of ``status`` and of the dashboard."""
+    def read_status(self, server):
         self.output.clear()
         self.assertEqual(self.command(self.client(self.http(server)), partial(show_status, as_json=False)), 0)
-        page = Dashboard(RunJson(server.controller, server.front)).body("head:1").decode()
-        return "\n".join(self.output), strip_markup(page)
+        return "\n".join(self.output)
 
     def start(self, server, address="127.0.0.1"):
         response = HttpResponse(server.http(b"POST /start HTTP/1.0\r\n\r\n", address))
@@ -66,16 +62,19 @@ class ModeTests(OperatorTestCase):
             join_hosts(server, hosts)
             is_idle = after_run is AfterRun.REARM and not hosts
             has_window = goal.get("start_mode") in (StartMode.AUTO, HYBRID) and not is_idle
-            for text in self.read_displays(server):
-                self.assertEqual("5 min 0 s" in text, has_window, text)
-                self.assertEqual("maximum join timeout" in text, not is_idle, text)
-                if is_idle:
-                    self.assertNotIn("s left", text)
+            text = self.read_status(server)
+            self.assertEqual("5 min 0 s" in text, has_window, text)
+            self.assertEqual("maximum join timeout" in text, not is_idle, text)
+            if is_idle:
+                self.assertNotIn("s left", text)
+            closing = json.loads(RunJson(server.controller, server.front).body())["window"]["closing"]
+            self.assertEqual(closing["secs"], 300 if has_window else None)
+            self.assertIn(f"window    {closing['before']}", text)
 
     def test_ranks_that_no_world_can_use_do_not_meet_the_quorum(self):
         server = ClockedController(replace(window(), rounds=RoundSettings(rank_multiple=2)))
         join_hosts(server, 1)
-        self.assertRegex(self.read_displays(server)[0], r"quorum 1 \(not met\)\n.*if quorum is met by then")
+        self.assertRegex(self.read_status(server), r"quorum 1 \(not met\)\n.*if quorum is met by then")
 
     def test_whole_run_in_each_mode(self):
         for mode, after_run in product(StartMode, AfterRun):
@@ -105,7 +104,7 @@ class ModeTests(OperatorTestCase):
     def test_job_gets_no_advice_about_a_controllers_options(self):
         settings = build_run_settings(OptionReader({}, {}), 1).run
         server = ClockedController(replace(settings, window=replace(settings.window, can_exceed_target=True)))
-        texts = [self.read_displays(server)[0], self.start(server)]
+        texts = [self.read_status(server), self.start(server)]
         join_hosts(server, 1, devices=2)
         server.turn()
         texts.append(self.line("over its target"))
@@ -132,7 +131,7 @@ class ModeTests(OperatorTestCase):
             host.messages()
             host.send(host.talk.encode_exit(0, -1))
             server.turn()
-            for text in (*self.read_displays(server), self.line("': rank 0"), self.line("the run has failed")):
+            for text in (self.read_status(server), self.line("': rank 0"), self.line("the run has failed")):
                 self.assertIn(name, text)
                 self.assertNotIn("code -1", text)
                 self.assertNotRegex(text, f"killed by (?!{name})")

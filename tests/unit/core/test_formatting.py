@@ -55,16 +55,6 @@ class SentenceTests(unittest.TestCase):
     def test_every_phase_has_a_description(self) -> None:
         self.assertEqual(list(formatting.PHASE_DESCRIPTIONS), [phase.value for phase in Phase])
 
-    def test_window_description(self) -> None:
-        for remaining, manual, quorum, pattern in (
-            ("5 s", True, True, "operator"),
-            (None, True, False, "operator"),
-            (None, False, False, "overdue"),
-            ("5 s", False, True, "5 s.*already met"),
-            ("5 s", False, False, "5 s.*if quorum"),
-        ):
-            self.assertRegex(formatting.describe_window(remaining, manual=manual, quorum=quorum), pattern)
-
     def test_timeout_has_the_format_of_its_countdown(self) -> None:
         self.assertEqual([formatting.format_timeout(secs) for secs in (0.5, 30, 593)], ["0.5 s", "30 s", "9 min 53 s"])
 

@@ -116,11 +116,11 @@ class EffectTests(AbortTestCase):
         self.assertIn(f"abort from {REMOTE} (wrong data set): 3 ranks", lines[1])
         self.assertEqual(lines[2], f"the run was {ABORT_REASON}")
 
-    def test_dashboard_shows_escaped_reason(self) -> None:
+    def test_status_has_the_reason(self) -> None:
         harness = self.create_harness()
         self.send(harness, post(b'{"reason":"<b>no</b>"}'))
-        page = harness.http(b"GET / HTTP/1.1\r\nHost: localhost\r\nAccept: text/html\r\n\r\n")
-        self.assertIn(b"aborted by the operator: &lt;b&gt;no&lt;/b&gt;", page)
+        run = harness.http(b"GET /run.json HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        self.assertIn(b'"headline":"aborted by the operator: <b>no</b>"', run)
 
 
 class RefusalTests(AbortTestCase):

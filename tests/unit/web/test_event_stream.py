@@ -9,6 +9,7 @@ from unittest import mock
 from flodl_tw.core.run.events import TrainingStarted
 from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.testing import ClockedController, FakeDial
+from flodl_tw.web.event_stream import LINGER_SECS
 from tests.support.http_messages import HttpResponse, build_request
 from tests.support.in_memory import InMemoryTestCase, join_hosts, window
 
@@ -60,6 +61,29 @@ class ListeningTests(StreamTestCase):
         self.harness.front.routes[b"GET "].notifier.close()
         plain, (*events, (_, name, run)) = (parse_events(conn.received()) for conn in conns)
         self.assertEqual((events, name, run["phase"]), (plain, "final", "failed"))
+
+    def stop_with_page(self):
+        """Stop the server. Return a dashboard's stream, and a list that is empty until the server has stopped."""
+        page = self.listen("/events?final=1&linger=1")
+        stopped = []
+        self.harness.server.stopService().addCallback(stopped.append)
+        self.harness.turn()
+        self.assertEqual(self.read_events(page)[-1], ("", "final"))
+        return page, stopped
+
+    def test_stopping_server_answers_a_page_until_it_closes_its_stream(self) -> None:
+        page, stopped = self.stop_with_page()
+        self.assertEqual(HttpResponse(self.harness.http(build_request("GET", "/run.json"))).code, 200)
+        self.assertEqual(stopped, [])
+        page.hang_up()
+        self.harness.turn()
+        self.assertEqual(stopped, [None])
+
+    def test_stopping_server_waits_only_briefly_for_a_page(self) -> None:
+        page, stopped = self.stop_with_page()
+        self.harness.clock.advance(LINGER_SECS)
+        self.harness.turn()
+        self.assertEqual((page.closed, stopped), (True, [None]))
 
     def test_events_are_batched_with_id_name_and_data(self) -> None:
         conns = [self.listen() for _ in range(3)]

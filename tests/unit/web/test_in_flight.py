@@ -10,7 +10,6 @@ from flodl_tw.core.run.settings import OnLoss
 from flodl_tw.testing import ClockedController, make_hello
 from flodl_tw.testing.memory import FakeTransport
 from flodl_tw.web.in_flight import InFlightResponses
-from flodl_tw.web.page import Dashboard
 from flodl_tw.web.resource import HOLD_SECS
 from flodl_tw.web.responses import STREAMING_THRESHOLD
 from flodl_tw.web.run_json import RunJson
@@ -85,33 +84,32 @@ class UnreadTests(InMemoryTestCase):
                 self.assertEqual(len(conn.received()) > 2 * STREAMING_THRESHOLD, not leaves)
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_dashboard_is_cached_until_it_changes(self) -> None:
+    def test_run_json_is_cached_until_it_changes(self) -> None:
         harness = ClockedController(window(target_ranks=2, on_loss=OnLoss.CONTINUE))
-        page = Dashboard(RunJson(harness.controller, harness.front))
-        seen = [page.body("other:2"), page.body("ctl:1")]
-        self.assertNotEqual(*seen)
+        run_json = RunJson(harness.controller, harness.front)
+        seen = [run_json.body()]
 
         def changed() -> str:
             harness.turn()
-            seen.append(page.body("ctl:1"))
+            seen.append(run_json.body())
             self.assertNotIn(seen[-1], seen[:-1])
-            self.assertIs(page.body("ctl:1"), seen[-1])
+            self.assertIs(run_json.body(), seen[-1])
             return seen[-1].decode()
 
         first = harness.dial("10.0.0.1")
         first.join(make_hello("h0"))
-        self.assertIn("<td>h0</td>", changed())
+        self.assertIn('"host":"h0"', changed())
         second = harness.dial("10.0.0.2")
         second.join(make_hello("h1"))
         self.assertIn("training", changed())
         for conn in (first, second):
             conn.messages()
         first.send(first.talk.encode_exit(first.talk.ranks[0], 3))
-        self.assertIn("1 of 1, rank 0 with code 3", changed())
+        self.assertIn('"rank":0,"code":3', changed())
         first.hang_up()
-        self.assertIn("<td>closed</td>", changed())
+        self.assertIn('"link":"closed"', changed())
         harness.dial().send(b"nois")
-        self.assertIn("unknown-channel 1", changed())
+        self.assertIn('"unknown-channel":1', changed())
 
     def test_byte_limit_counts_shared_body_once(self) -> None:
         responses = InFlightResponses(10, 100)

@@ -37,7 +37,7 @@ from tests.unit.core.store.queries import HELLO, many
 
 KINDS = {"int": (int,), "float": (int, float), "str": (str,), "bool": (bool,), "list": (list,), "dict": (dict,)}
 PAIRS = ("curve[]", "progress.series[]")
-MAPS = ("connections.ended", "connections.strangers", "channels", "limits")
+MAPS = ("connections.ended", "connections.strangers", "channels", "limits", "display_names")
 """Objects with arbitrary keys."""
 
 
@@ -56,7 +56,7 @@ def read_schema() -> dict[str, str]:
             if item:
                 schema[f"{key}[]"] = item
             if kind == "dict":
-                schema[f"{key}.*"] = "int"
+                schema[f"{key}.*"] = "str" if key == "display_names" else "int"
     return schema
 
 
@@ -182,6 +182,7 @@ class SchemaTests(RunJsonTestCase, ExaminerTestCase):
             document["stopping"] = {"hosts": 1, "delay": StopDelayed((1,), 1, 570, False, "").as_json()}
             document["host_faults"] = faults
             document["silent_hosts"].append("a")
+            document["window"] |= {"missing_hosts": ["a"], "auth_problems": ["no token"]}
             self.assertEqual(document["phase"], phase)
             self.assertEqual(set(document), always)
             for path, value in paths(document, ""):

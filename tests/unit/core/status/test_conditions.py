@@ -14,6 +14,7 @@ from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 from flodl_tw.web.actions import abort_run
 from flodl_tw.web.run_json import RunJson
+from tests.support.displays import restart
 from tests.support.in_memory import InMemoryTestCase
 from tests.unit.core.run.reporting import ReportingWorld, sample
 
@@ -59,7 +60,7 @@ class StatusTests(InMemoryTestCase):
     def test_silent_host_is_named_until_it_responds(self):
         world = ReportingWorld().train()
         world.run.links.silent[world.run.ledger.member("h1")] = 0.0
-        run = self.assert_status(world, "training")
+        run = self.assert_status(world, "training", ["training", "silent", "training"], word="degraded")
         self.assertEqual((run["silent_hosts"], run["headline"]), (["h1"], "host h1: not responding"))
         world.run.links.silent.clear()
         self.assertIn("no problems detected", self.assert_status(world.report(4, 4, 4, secs=2), "training")["headline"])
@@ -93,9 +94,24 @@ class StatusTests(InMemoryTestCase):
             host.send(host.talk.encode_extension(Ready(0)))
         world.harness.turn()
         run = self.assert_status(world, "starting", word="restarting")
-        self.assertEqual({member["status"] for member in run["members"]}, {"starting"})
+        self.assertEqual({member["status"] for member in run["members"]}, {"restarting"})
         self.assertGreaterEqual(run["report"]["totals"]["stalled"], 110)
         self.assertIn("longest pause in training 1 min 50 s", format_progress(Fields(run | {"progress": progress}))[0])
+
+    def test_restarted_program_without_visible_progress_is_starting(self):
+        world = ReportingWorld(restarts=1).report(*[sample(0, probe=IDLE)] * 3, secs=3)
+        world.run.restart("new code", "here")
+        world.harness.turn()
+        restart(world).report(*[sample(0, probe=IDLE)] * 3, secs=20)
+        run = self.assert_status(world, "starting")
+        self.assertIn("progress is not visible", run["headline"])
+        self.assertEqual(run["report"]["activity"], "starting")
+
+    def test_restarted_program_that_has_trained_is_restarting_during_its_imports(self):
+        world = ReportingWorld(restarts=1).train()
+        world.run.restart("new code", "here")
+        world.harness.turn()
+        self.assert_status(restart(world).report(*[sample(0, probe=IDLE)] * 3, secs=20), "starting", word="restarting")
 
     def test_abort_is_not_shown_as_a_failure(self):
         world = ReportingWorld().train()

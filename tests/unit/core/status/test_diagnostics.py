@@ -11,7 +11,7 @@ from flodl_tw.core.status.diagnostics import MAX_DIAGNOSTICS, MAX_LISTED_HOSTS, 
 
 
 def host(name: str, ranks: tuple[int, ...] = (0,), state: str = "training", **more: Any) -> dict[str, Any]:
-    return {"host": name, "ranks": ranks, "state": state, "link": "open", "exits": [], "joined_at_secs": 5, **more}
+    return {"host": name, "ranks": ranks, "state": state, "link": "open", "exits": [], **more}
 
 
 def exited(rank: int, code: int, text: str = "") -> dict[str, Any]:
@@ -20,7 +20,7 @@ def exited(rank: int, code: int, text: str = "") -> dict[str, Any]:
 
 def refusal(name: str, code: str, reason: str) -> dict[str, Any]:
     problem, _, hint = reason.partition(": ")
-    return {"host": name, "code": code, "problem": problem, "hint": hint, "expected": "2.23", "at_secs": 9}
+    return {"host": name, "code": code, "problem": problem, "hint": hint, "expected": "2.23", "is_current": True}
 
 
 def summarize(**run: Any) -> dict[str, Any]:
@@ -28,14 +28,19 @@ def summarize(**run: Any) -> dict[str, Any]:
     healthy: dict[str, Any] = {
         "phase": "training",
         "failure_cause": None,
-        "window": {"open": run.get("phase") == "waiting", "blocking_on": run.pop("blocking_on", None)},
+        "window": {
+            "open": run.get("phase") == "waiting",
+            "blocking_on": run.pop("blocking_on", None),
+            "auth_problems": run.pop("auth_problems", []),
+        },
+        "silent_hosts": [],
+        "failover": None,
         "members": [],
         "job_id": None,
         "report": {"result": "running", "activity": "unknown", "rounds": []},
         "refusals": [],
         "facts": [],
         "previous": [],
-        "connections": {"ended": run.pop("ended", {})},
         "channels": {},
         "store": None,
         "on_loss": "abort",
@@ -85,7 +90,7 @@ class HeadlineTests(unittest.TestCase):
         outsiders = {
             "refusals": [refusal("a", "duplicate-host", "joined: stop it"), refusal("b", "bad-label", "long: cut it")],
             "quarantine": [{"host": "c", "reason": "it failed twice", "by_operator": False}],
-            "ended": {"no-token": 1},
+            "auth_problems": ["no token"],
         }
         for phase in ("forming", "training", "done"):
             summary = summarize(phase=phase, members=[host("a")], **outsiders)
@@ -158,11 +163,10 @@ class DiagnosticTests(unittest.TestCase):
     def test_refusals_are_grouped_with_a_hint(self) -> None:
         hint_text = "sent 300 GPU labels: send fewer"
         refusals = [refusal(name, "bad-label", hint_text) for name in ("b", "c")]
-        late = refusal("d", "window-closed", "came late: wait")
-        fixed = refusal("a", "no-devices", "offers no device: make one visible")
+        fixed = refusal("a", "no-devices", "offers no device: make one visible") | {"is_current": False}
         twice = refusal("a", "duplicate-host", "already joined: stop it")
         self.assertEqual(
-            rows(phase="waiting", members=[host("a", state="in")], refusals=[*refusals, late, fixed, twice]),
+            rows(phase="waiting", members=[host("a", state="in")], refusals=[*refusals, fixed, twice]),
             [
                 (
                     "b, c",
@@ -171,12 +175,6 @@ class DiagnosticTests(unittest.TestCase):
                 ),
                 ("a", "refused (duplicate-host): already joined", "stop it"),
             ],
-        )
-
-    def test_duplicate_is_forgotten_once_it_has_replaced_the_member(self) -> None:
-        refusals = [refusal("a", "duplicate-host", "already joined: stop it")]
-        self.assertEqual(
-            rows(phase="waiting", members=[host("a", state="in", joined_at_secs=10)], refusals=refusals), []
         )
 
     def test_refusals_explain_only_a_failure_to_form(self) -> None:
@@ -229,9 +227,9 @@ class DiagnosticTests(unittest.TestCase):
         self.assertEqual(len(summarize(members=many)["troubles"]), MAX_DIAGNOSTICS)
 
     def test_auth_failures_are_shown_only_while_waiting(self) -> None:
-        ended = {"no-token": 3, "wrong-token": 1, "before-channel": 7}
-        self.assert_rows(rows(phase="waiting", ended=ended), ("", "^3 .*no token"), ("", "^1 .*wrong token"))
-        self.assertEqual(rows(ended=ended), [])
+        problems = ["a wrong token", "no token"]
+        self.assert_rows(rows(phase="waiting", auth_problems=problems), ("", "a wrong token or no token"))
+        self.assertEqual(rows(auth_problems=problems), [])
 
     def test_store_wait_identifies_the_late_host(self) -> None:
         def wait_rows(key: str, seconds: int = 40) -> list[tuple[str, str, str]]:

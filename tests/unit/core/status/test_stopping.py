@@ -1,5 +1,6 @@
 """What the status and the report say while a job stops, and afterward."""
 
+import json
 from dataclasses import replace
 
 from flodl_tw.cli.run_text import read_hosts
@@ -13,6 +14,7 @@ from flodl_tw.core.wire.negotiation import JoinOptions
 from flodl_tw.core.wire.stop_failures import StopFailed
 from flodl_tw.storage import liveness
 from flodl_tw.testing import ClockedController, make_hello
+from flodl_tw.web.run_json import RunJson
 from tests.support.in_memory import InMemoryTestCase
 from tests.support.stored_report import WriterTestCase
 
@@ -48,11 +50,27 @@ class StoppingTests(WriterTestCase):
         run = self.world.fetch()
         self.assertEqual((run["round"], run["restarts"], run["restarts_left"]), (0, 0, 3))
         self.assertEqual(format_round_history(run), [])
-        self.assertEqual(self.list_shown_ranks(), [[], [], []])
+        self.assertEqual(self.list_shown_ranks(), [[0], [1], [2]])
         self.assertIn("is stopping: the launcher received SIGTERM", format_result("here", Fields(run))[0])
         self.assertEqual(run["members"][0]["status"], "stopping")
         self.advance(5)
         self.assertIn(": stopping after", self.format_stored())
+
+    def test_interrupted_job_keeps_its_last_world(self):
+        self.controller.record_signal("SIGINT", "h0", is_stop=True)
+        for index, host in enumerate(self.world.hosts):
+            self.send(index, Departing("SIGINT"))
+            host.hang_up()
+        self.advance(1)
+        for status in ("stopping", "stopped"):
+            run = json.loads(RunJson(self.controller, self.world.harness.front).body())
+            self.assertEqual((run["joined_ranks"], run["joined_hosts"], len(run["progress"]["ranks"])), (3, 3, 3))
+            self.assertEqual(
+                [(each["ranks"], each["status"]) for each in run["members"]], [([rank], status) for rank in range(3)]
+            )
+            self.assertEqual([item["what"] for item in run["troubles"] if not item["harmless"]], [])
+            self.assertEqual(run["window"]["missing_hosts"], [])
+            self.controller.stop()
 
     def test_departure_of_another_host_is_a_restart_without_a_spare(self):
         self.send(1, Departing("SIGTERM"))

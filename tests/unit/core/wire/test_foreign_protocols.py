@@ -3,7 +3,6 @@
 from unittest import TestCase
 
 from flodl_tw.core.errors import WireError
-from flodl_tw.core.formatting import describe_foreign_protocols
 from flodl_tw.core.wire.foreign_protocols import identify_protocol
 from flodl_tw.core.wire.join_client import JoinClient
 
@@ -12,10 +11,6 @@ class ForeignProtocolTests(TestCase):
     def test_prefix_determines_the_label(self) -> None:
         for prefix, label in ((b"\3\5\0\0", "old torch"), (b"SSH-", "SSH"), (b"zzzz", "noise")):
             self.assertEqual(identify_protocol(prefix).label, label)
-
-    def test_summary_lists_counts_and_sources(self) -> None:
-        self.assertRegex(describe_foreign_protocols({"SSH": 2}, ["10.0.0.1"]), "SSH 2.*10.0.0.1")
-        self.assertEqual(describe_foreign_protocols({}, []), "")
 
     def test_join_client_names_a_foreign_server(self) -> None:
         client = JoinClient()
