@@ -48,9 +48,14 @@ def format_value(value: object) -> str:
     return json.dumps(value)
 
 
+def is_printable(text: str) -> bool:
+    """Like ``str.isprintable``, but accept the zero-width joiners that emoji, Persian and Indic scripts need."""
+    return text.isprintable() or text.replace("\u200c", "").replace("\u200d", "").isprintable()
+
+
 def make_printable(text: str, max_chars: int | None = None) -> str:
     """Escape unprintable characters, and optionally truncate to ``max_chars`` characters."""
-    text = text if text.isprintable() else repr(text)[1:-1]
+    text = text if is_printable(text) else repr(text)[1:-1]
     return text if max_chars is None else truncate(text, max_chars)
 
 

@@ -55,11 +55,12 @@ class EndTests(UpdateTestCase):
         self.assertIn("bye 1", self.text("#inspector"))
 
     def test_traceback_of_the_failed_rank_reaches_the_page_and_closes_the_abort_dialog(self):
-        flag = self.launch_script("time.sleep(600) if os.environ['RANK'] == '0' else 1 / 0")
+        flag = self.launch_script("if os.environ['RANK'] == '0': time.sleep(600)\nraise ValueError('a\\u200db\\nc')")
         self.click("#abort")
         flag.touch()
         self.wait_for_text("final state", "#live")
-        self.assertRegex(self.text("#output"), r"(?s)^Output of rank 1.*Traceback.*ZeroDivisionError")
+        self.assertRegex(self.text("#output"), r"(?s)^Output of rank 1.*Traceback.*ValueError: a\u200db\nc")
+        self.assertIn("ValueError: a\u200db\nc", self.text("#details"))
         self.assertEqual(self.text("dialog[open]"), "")
 
     def test_interrupted_job_keeps_its_world_and_has_one_result(self):

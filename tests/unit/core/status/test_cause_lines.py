@@ -3,6 +3,7 @@
 import json
 
 from flodl_tw.cli.report_html import format_html
+from flodl_tw.core.diagnosis.stderr import read_traceback_file
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.cause_lines import list_stall_lines
 from flodl_tw.core.status.report import Report
@@ -11,6 +12,7 @@ from tests.support.displays import DisplayTestCase, hang_twice
 from tests.unit.core.run.reporting import ReportingWorld
 
 LOCATION = "a.py:7 in step"
+TRACEBACK = 'Traceback (most recent call last):\n  File "a.py", line 7, in step\n'
 
 
 class CauseTests(DisplayTestCase):
@@ -26,6 +28,28 @@ class CauseTests(DisplayTestCase):
         world = ReportingWorld().train().report(4, 3, 4, secs=65).report(5, 5, 5)
         for text in self.list_displays(world):
             self.assertNotIn(LOCATION, text)
+
+    def test_error_keeps_its_line_breaks_and_joiners(self):
+        lines = ["ValueError: bad row 👩\u200d💻", "a a", "a", "می\u200cخواهم"]
+        world = ReportingWorld().train()
+        error = read_traceback_file(f"\n{TRACEBACK}{lines[0]}\n\ta  a\n{lines[2]}\n{lines[3]}\n".encode())
+        host = world.hosts[0]
+        host.send(host.talk.encode_error_report(0, error) + host.talk.encode_exit(0, 1))
+        world.harness.clock.pump([0, 5, 5])
+        run = world.fetch()
+        self.assertEqual(run["details"][1:], lines)
+        self.assertIn(" ".join(lines), run["failure"])
+        for text in self.list_displays(world):
+            self.assertRegex(text, "\n\\s*".join(lines))
+
+    def test_shortened_error_breaks_only_between_its_lines(self):
+        lines = [f"line {number} has token=hunter2secret and {'words ' * 20}" for number in range(30)]
+        error = read_traceback_file("\n".join(["", f"{TRACEBACK}ValueError: start", *lines]).encode())
+        first, *others = error.list_message_lines()
+        self.assertEqual(first, "ValueError: start")
+        self.assertGreater(len(others), 2)
+        for line in others:
+            self.assertRegex(line, r"^line \d+ has token=(?!hunter2)(?!.*line )")
 
     def test_no_stall_has_no_lines(self):
         self.assertEqual(list_stall_lines(ReportingWorld().train().run.hangs.describe_stall(), []), [])
