@@ -66,7 +66,9 @@ export function showStats(run, age) {
     if (run.round) figures.push(count(run.round, "restart"));
     if (run.restarts_left !== 0 || run.restarts) figures.push(run.restarts_left === null ? ["restarts left", "no limit"] : count(run.restarts_left, "restart", " left"));
   }
-  if (report.totals.progressing || report.totals.stalled) figures.push(["longest pause in training", formatSecs(report.longest_pause_secs)]);
+  // Only collectives measure pauses.
+  const hasPauses = report.longest_pause_secs > 0 || (run.progress?.monitored && report.totals.progressing > 0);
+  if (hasPauses) figures.push(["longest pause in training", formatSecs(report.longest_pause_secs)]);
   if (typeof run.failover?.resumable === "boolean") figures.push(["resumable", run.failover.resumable ? "yes" : "no"]);
   if (run.coordinator) figures.push(["coordinator", run.coordinator.state]);
   updateSection("figures", figures, () => figures.map(([name, value, className = ""]) => create("div", { className }, create("dt", {}, name), create("dd", {}, String(value)))));

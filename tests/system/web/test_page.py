@@ -158,6 +158,8 @@ class BrowserTests(PageTestCase):
         )
         self.assertIn("from step 0 to 33", self.text("#rounds"))
         self.assertEqual(self.text("h1"), "Training")
+        self.assertIn("training", self.text("#phases"))
+        self.assertNotIn("longest pause", self.text("#figures"))
         styles = self.browser.run("return [...document.querySelector('.meter').children].map(e => e.style.cssText)")
         self.assertEqual(styles, ["width: 50%;", "left: 40%;"])
         self.assert_no_console_errors()
