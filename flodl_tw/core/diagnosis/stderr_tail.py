@@ -7,9 +7,8 @@ from typing import Final
 
 from flodl_tw.core.output_tail import OutputTail
 
-FAULT: Final = (
-    r"Fatal Python error: (Segmentation fault|Bus error|Illegal instruction|Floating.point exception|Aborted)"
-)
+_SIGNAL: Final = r"(Segmentation fault|Bus error|Illegal instruction|Floating.point exception|Aborted)"
+FAULT: Final = rf"Fatal Python error: {_SIGNAL}"
 TAIL_BYTES: Final = 49152
 """Amount of stderr kept to explain a failure. C++ and Python stacks can follow the reason for an abort."""
 MAX_STACK_BYTES: Final = 128 * 1024
@@ -21,6 +20,27 @@ _FAULT: Final = re.compile(FAULT.encode())
 _HEADER: Final = re.compile(rb"(Stack|Current thread|Thread) .*most recent call first\):")
 # Unlike a traceback's frames, these have no comma after the line number.
 _FRAME: Final = re.compile(rb"  (?:File .*, line [0-9?]+ in |<no Python frame>|Garbage-collecting|\.\.\.\r?$)")
+_TRACEBACK: Final = "Traceback (most recent call last)"
+_DUMP_LINES: Final = (
+    # Two processes that crash together can split each other's first line.
+    rf"^(Fatal Python error: )*{_SIGNAL}?$",
+    r"\(most recent call first\):",
+    r", line [0-9?]+ in ",
+    r"^  (<.*>|Garbage-collecting|\.\.\.)$",
+    r"  Binary file ",
+    r"Extension modules: |\(total: [0-9]+\)$",
+)
+"""The kinds of lines that faulthandler prints after a crash."""
+_DUMP_LINE: Final = re.compile("|".join(_DUMP_LINES))
+
+
+def omit_dumps(text: str) -> str:
+    """Remove faulthandler's output line by line, because other processes can write in the middle of it."""
+    text, count = re.subn(FAULT, "\n", text)
+    if not count:
+        return text
+    # faulthandler writes a line in pieces, so a traceback can start on the same line.
+    return "\n".join(line for line in re.split(r"\r?\n", text) if _TRACEBACK in line or not _DUMP_LINE.search(line))
 
 
 class StderrTail:
@@ -75,6 +95,8 @@ class StderrTail:
             self._threads = 0
             self._crashed = bytearray()
             self._oldest = bytearray()
+        elif _TRACEBACK.encode() in line:
+            self._text.append(line)
         elif self.has_crash and (header := _HEADER.match(line)):
             self._threads += 1
             self._stack = bytearray(line)

@@ -1,5 +1,6 @@
 """The crash of a process that a fork server started, which the rank may have survived."""
 
+from itertools import zip_longest
 from unittest import TestCase
 
 from flodl_tw.core.diagnosis.stderr import explain_crashed_subprocess, parse_stderr_tail
@@ -20,6 +21,12 @@ Current thread's C stack trace (most recent call first):
   Binary file "/usr/bin/python", at +0x2ad17a [0x55b558f8117a]
 
 Extension modules: numpy._core._multiarray_umath (total: 1)
+"""
+TRACEBACK = b"""\
+Traceback (most recent call last):
+  File "/home/train.py", line 9, in main
+    load()
+ValueError: no shards
 """
 SHUTDOWN_DUMP = b"".join(line for line in DUMP.splitlines(True) if b" File " not in line or b"train.py" in line)
 POOL = RankError(
@@ -87,6 +94,24 @@ class ChildDumpTests(TestCase):
 
     def test_message_between_two_dumps_is_kept(self):
         self.assertEqual(parse_stderr_tail(keep_tail(DUMP + b"no shards\n" + DUMP)).message, "no shards")
+
+    def test_traceback_survives_at_any_position_in_a_dump(self):
+        for position in range(len(DUMP)):
+            error = parse_stderr_tail(keep_tail(DUMP[:position] + TRACEBACK + DUMP[position:]))
+            self.assertEqual((error.type, error.line), ("ValueError", "/home/train.py:9 in main: load()"), position)
+
+    def test_traceback_survives_if_its_lines_alternate_with_a_dumps(self):
+        pairs = zip_longest(DUMP.splitlines(True), TRACEBACK.splitlines(True), fillvalue=b"")
+        error = parse_stderr_tail(keep_tail(b"".join(map(b"".join, pairs))))
+        self.assertEqual(error.text, "ValueError: no shards, at /home/train.py:9 in main: load()")
+
+    def test_message_during_a_dump_is_kept(self):
+        stderr = DUMP.replace(b"Current thread's", b"no shards\nCurrent thread's")
+        self.assertEqual(parse_stderr_tail(keep_tail(stderr)).message, "no shards")
+
+    def test_dump_of_an_older_python_is_not_the_ranks_last_message(self):
+        dump = DUMP.partition(b"Current thread's C stack")[0]
+        self.assertEqual(parse_stderr_tail(keep_tail(b"no shards\n" + dump)).message, "no shards")
 
     def test_message_after_a_dump_is_kept_whole(self):
         stderr = b"loading" + DUMP + b"Thread pool could not start\n"
