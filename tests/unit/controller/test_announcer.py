@@ -5,6 +5,7 @@ from dataclasses import replace
 from flodl_tw.controller.announcer import EVIDENCE_SECS
 from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.json_fields import encode_json
+from flodl_tw.core.run.events import RestartDelayed, RoundOver
 from flodl_tw.core.wire.extensions import Departing, decode_extension
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.core.wire.notices import DRAFT, MAX_LINE_CHARS, MAX_LINES, SUMMARY, SUMMARY_REQUEST, Notice
@@ -131,6 +132,16 @@ class AnnouncerTests(InMemoryTestCase):
         announcer.on_notice, announcer.interruption = notices.append, "the launcher on a received SIGINT"
         cluster.play("crash:a")
         self.assertEqual((len(cluster.run.state.ended_rounds), notices), (1, []))
+
+    def test_events_promise_no_restart_once_the_launcher_is_stopping(self):
+        cluster = Cluster("ab", max_backoff_secs=8).play("crash:a")
+        controller = cluster.harness.controller
+        events = []
+        controller.journal.listen(lambda event: events.append(event.payload))
+        controller.record_signal("SIGTERM", "a", is_stop=True)
+        cluster.play("crash:a")
+        self.assertEqual([each.restarts_left for each in events if isinstance(each, RoundOver)], [0])
+        self.assertNotIn(RestartDelayed, map(type, events))
 
     def test_received_notice_is_bounded_and_printable(self):
         payload = encode_json({"topic": "new", "level": "new", "lines": ["\x1b" + "x" * 2000] * 99}).encode()
