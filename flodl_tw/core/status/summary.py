@@ -16,6 +16,8 @@ from flodl_tw.core.status.report_text import format_result
 MAX_EARLIER_ROUNDS: Final = 3
 MAX_HEADLINE_CHARS: Final = 89
 """With a timestamp and the prefix, this makes 119 columns."""
+_EARLIER_LABEL: Final = "earlier, in round"
+_STOPS: Final = (FailureKind.STOPPED, FailureKind.ABORTED, FailureKind.PREEMPTED)
 
 
 def format_summary(
@@ -26,7 +28,9 @@ def format_summary(
     warnings: Iterable[str] = (),
     stall_headline: str = "",
 ) -> list[str]:
-    """Summarize an ended job, with the cause last. Return no lines if it was healthy or stopped before it began.
+    """Summarize an ended job. Return no lines if it was healthy or stopped before it began.
+
+    A failure comes last, after the earlier rounds that led to it. A stop comes first, because they did not cause it.
 
     ``command`` shows the job's report. ``interruption`` replaces the report's reason for an interrupted job, and
     ``stall_headline`` the headline of its last stall.
@@ -38,15 +42,19 @@ def format_summary(
     lines = _format_headline(report, command)
     lines += warnings
     earlier = _select_earlier_rounds(report, state)
-    lines += _list_earlier_rounds(earlier[-MAX_EARLIER_ROUNDS:], failure)
 
+    if report.result == INTERRUPTED or (failure is not None and failure.kind in _STOPS):
+        lines += _list_last_stall(report, earlier, stall_headline)
+        lines += _explain_failure(report, failure) if failure else _explain_interruption(report, state, interruption)
+        lines += _list_earlier_rounds(earlier, None, _EARLIER_LABEL)
+        lines += _list_undecided_failure(report, earlier)
+        return lines
+
+    lines += _list_earlier_rounds(earlier, failure, "round")
     if failure is not None:
-        if _is_stop(failure):
+        if _is_killed(failure):
             lines += _list_last_stall(report, earlier, stall_headline)
         lines += _explain_failure(report, failure)
-    elif report.result == INTERRUPTED:
-        lines += _list_last_stall(report, earlier, stall_headline)
-        lines += _explain_interruption(report, state, interruption)
     elif report.result == FAILED:
         # The ranks have succeeded, but their stdout or a background save is incomplete.
         lines.append(str(report.reason))
@@ -93,15 +101,14 @@ def _explain_interruption(report: Report, state: RunState, interruption: str) ->
     if interruption:
         return [interruption]
     if state.failure and state.failure.is_from_window:
-        # The last round's cause says which host received the signal. The job then waited for a replacement.
+        # Another host received the signal, and the job then waited for a replacement.
         return format_cause(state.failure)
     return [str(report.reason)]
 
 
-def _is_stop(failure: RunFailure) -> bool:
-    """Return whether the job was stopped from outside, so that its failure does not explain a stall."""
-    is_killed = failure.kind is FailureKind.RANK_EXIT and failure.exit_code in (-SIGTERM, -SIGKILL)
-    return is_killed or failure.kind in (FailureKind.STOPPED, FailureKind.ABORTED, FailureKind.PREEMPTED)
+def _is_killed(failure: RunFailure) -> bool:
+    """Return whether a rank was killed from outside, so that its failure does not explain a stall."""
+    return failure.kind is FailureKind.RANK_EXIT and failure.exit_code in (-SIGTERM, -SIGKILL)
 
 
 def _list_last_stall(report: Report, earlier: list[RoundResult], stall_headline: str) -> Iterator[str]:
@@ -112,16 +119,26 @@ def _list_last_stall(report: Report, earlier: list[RoundResult], stall_headline:
             yield from (stall_headline or headline, *(f"  {line}" for line in details))
 
 
-def _list_earlier_rounds(rounds: list[RoundResult], final: RunFailure | None) -> Iterator[str]:
+def _list_undecided_failure(report: Report, earlier: list[RoundResult]) -> Iterator[str]:
+    """Yield the failure of the last round, if the operator aborted the job before that could lead to a restart."""
+    for entry in report.rounds[-1:]:
+        is_listed = any(ended.round == entry.round for ended in earlier)
+        if report.is_aborted and entry.has_failed and entry.cause_lines and not is_listed:
+            headline, *details = entry.cause_lines
+            yield from (f"{_EARLIER_LABEL} {entry.round}: {headline}", *(f"  {line}" for line in details))
+
+
+def _list_earlier_rounds(earlier: list[RoundResult], final: RunFailure | None, label: str) -> Iterator[str]:
     """Yield the causes of the last few restarts. Details that a later failure repeats are left to it."""
+    rounds = earlier[-MAX_EARLIER_ROUNDS:]
     reasons = [*(ended.reason for ended in rounds), final]
     for ended, later in zip(rounds, reasons[1:], strict=True):
         cause = ended.reason
         headline, *details = format_cause(cause, is_brief=True) if isinstance(cause, RunFailure) else [cause]
         if details and _is_repeat(cause, later):
-            yield f"round {ended.round}: {headline.removesuffix(':')}, as below"
+            yield f"{label} {ended.round}: {headline.removesuffix(':')}, as below"
         else:
-            yield from (f"round {ended.round}: {headline}", *details)
+            yield from (f"{label} {ended.round}: {headline}", *details)
 
 
 def _is_repeat(first: RunFailure | str, second: RunFailure | str | None) -> bool:

@@ -52,7 +52,8 @@ class AnnouncerTests(InMemoryTestCase):
             cluster.play("drop:b")
             while not cluster.run.state.has_ended:
                 cluster.play("wait:30")
-            headline, left, cause = announcer.finish().lines
+            headline, *lines = announcer.finish().lines
+            left, cause = lines if result == "failed" else reversed(lines)
             self.assertIn(result, headline)
             self.assertIn(name, left)
             self.assertRegex(cause, r"^no replacement for host 'b' came in time \(quorum not met")
@@ -142,6 +143,15 @@ class AnnouncerTests(InMemoryTestCase):
         cluster.play("crash:a")
         self.assertEqual([each.restarts_left for each in events if isinstance(each, RoundOver)], [0])
         self.assertNotIn(RestartDelayed, map(type, events))
+
+    def test_abort_keeps_a_crash_that_has_yet_to_end_its_round(self):
+        cluster = CurrentCluster("ab").play("throw:a")
+        cluster.crash("a")
+        cluster.run.abort("enough", "127.0.0.1")
+        _, reason, crash, *details = cluster.harness.controller.announcer.finish().lines
+        self.assertEqual(reason, "aborted by the operator: enough")
+        self.assertRegex(crash, "^earlier, in round 0: rank 0 on a ")
+        self.assertEqual(details, ["  train.py:7 in main", "  ValueError: bad batch"])
 
     def test_received_notice_is_bounded_and_printable(self):
         payload = encode_json({"topic": "new", "level": "new", "lines": ["\x1b" + "x" * 2000] * 99}).encode()

@@ -118,7 +118,19 @@ class SummaryTests(TestCase):
         departure = RunFailure(FailureKind.PREEMPTED, "its agent received SIGTERM", "b")
         rounds = [RoundReport(0, 0, result="failed"), RoundReport(1, 0, result="interrupted", stall="no progress")]
         lines = summarize("interrupted", None, EXIT, departure, rounds=rounds, reason="received SIGTERM")
-        self.assertEqual(lines[1:], ["round 0: rank 1 on b exited with code 1", "no progress", "received SIGTERM"])
+        earlier = "earlier, in round 0: rank 1 on b exited with code 1"
+        self.assertEqual(lines[1:], ["no progress", "received SIGTERM", earlier])
+
+    def test_stop_precedes_the_crashes_of_earlier_rounds(self):
+        earlier = [f"earlier, in round 0: {CRASH_LINES[0]}", *CRASH_LINES[1:]]
+        for result, final, reason in (
+            ("failed", RunFailure(FailureKind.ABORTED, "enough"), "aborted by the operator: enough"),
+            ("failed", RunFailure(FailureKind.STOPPED, "the controller stopped"), "the controller stopped"),
+            ("failed", RunFailure(FailureKind.PREEMPTED, "SIGTERM", "b"), "host 'b' is leaving: SIGTERM"),
+            ("interrupted", None, "received SIGINT"),
+        ):
+            lines = summarize(result, final, CRASH, reason=reason, reason_lines=(reason,))
+            self.assertEqual(lines[1:], [reason, *earlier])
 
     def test_interrupted_job_blames_no_rank(self):
         lines = summarize("interrupted", CRASH, reason="received SIGINT", command="x" * 80)
