@@ -16,7 +16,7 @@ from flodl_tw.core.addresses import DEFAULT_PORT, format_endpoint, is_address
 from flodl_tw.core.commands import HostRequirements, format_join_commands
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.sanitize import format_value, make_printable
-from flodl_tw.core.tokens import format_path
+from flodl_tw.core.tokens import TOKEN_VARIABLE, format_path
 
 DEFAULT_FILE: Final = "run.token"
 DISK_FULL_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT)
@@ -92,7 +92,7 @@ def _create_certificate(directory: str, names: Sequence[str], new_token: str | N
 def format_instructions(
     path: str, host: str, directory: str | None = None, pin: str = "", *, is_new: bool = True
 ) -> tuple[str, ...]:
-    """Return instructions for a controller on ``host``, with its TLS files in ``directory``. Never show the token."""
+    """Return instructions for ``launch``, and for a controller on ``host`` with its TLS files in ``directory``."""
     quoted_path = shlex.quote(path)
     join, *_ = format_join_commands(format_endpoint(host, DEFAULT_PORT), HostRequirements(path, pin))
     tls = ""
@@ -100,8 +100,9 @@ def format_instructions(
         names = (shlex.quote(os.path.join(directory, name)) for name in ("controller.pem", "controller.key"))
         tls = " --tls-cert {} --tls-key {}".format(*names)
     return (
-        f"{'created' if is_new else 'using'} token file {make_printable(os.path.abspath(path))}; "
-        "copy it to every host, and set --target-ranks to the total number of GPUs",
+        f"{'created' if is_new else 'using'} token file {make_printable(os.path.abspath(path))}; copy it to every host",
+        f"for flodl-tw launch, run this first on each host: export {TOKEN_VARIABLE}=$(cat {quoted_path})",
+        "for a separate controller, set --target-ranks to the total number of GPUs:",
         f"controller: flodl-tw controller --token-file {quoted_path}{tls} --target-ranks 2",
         f"each host: {join}",
     )

@@ -250,10 +250,11 @@ COMMANDS = {
         has_program=True,
     ),
     "token": Command(
-        "Create a token file for a controller and its hosts.",
+        "Create a token file for the hosts of launch, or for a controller.",
         "run.token --pki certs",
         (CERTIFICATE,),
         Argument("file", "FILE", "File to create (default: run.token)."),
+        note="launch needs one only if its hosts do not share your home directory.",
     ),
     "jobs": Command("List your running and recent jobs, newest first.", "--json", (JOB_LIST,)),
     "status": Command("Show the status of the current run.", "node-a --watch", (STATUS, OUTPUT, *_OPERATOR), _ADDRESS),

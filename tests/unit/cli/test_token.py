@@ -103,10 +103,17 @@ class CreationTests(TokenTestCase):
         self.assertIn(f"{self.directory}/run.token", out)
         self.assertNotIn(Path("run.token").read_text().strip(), out)
 
+    def test_output_and_help_explain_launch(self) -> None:
+        self.assertRegex(self.run_main()[1], r"flodl-tw launch.*: export FLODL_JOIN_TOKEN=\$\(cat run.token\)\n")
+        with contextlib.redirect_stdout(io.StringIO()) as out, self.assertRaises(SystemExit):
+            cli.main(("token", "--help"))
+        self.assertRegex(out.getvalue(), "launch needs one only if .* home")
+
     def test_path_is_shell_quoted(self) -> None:
         for path in ("a b", "it's", "$HOME;", "*"):
             with self.subTest(path):
-                _, controller, worker = format_instructions(path, "fd00::1")
+                _, launch, _, controller, worker = format_instructions(path, "fd00::1")
+                self.assertEqual(shlex.split(launch.partition("$(")[2].removesuffix(")")), ["cat", path])
                 self.assertEqual(shlex.split(controller)[-4:-2], ["--token-file", path])
                 self.assertEqual(
                     shlex.split(worker)[2:],
