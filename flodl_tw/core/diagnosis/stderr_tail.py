@@ -20,7 +20,7 @@ _FAULT: Final = re.compile(FAULT.encode())
 _HEADER: Final = re.compile(rb"(Stack|Current thread|Thread) .*most recent call first\):")
 # Unlike a traceback's frames, these have no comma after the line number.
 _FRAME: Final = re.compile(rb"  (?:File .*, line [0-9?]+ in |<no Python frame>|Garbage-collecting|\.\.\.\r?$)")
-_TRACEBACK: Final = "Traceback (most recent call last)"
+TRACEBACK: Final = "Traceback (most recent call last)"
 _DUMP_LINES: Final = (
     # Two processes that crash together can split each other's first line.
     rf"^(Fatal Python error: )*{_SIGNAL}?$",
@@ -40,7 +40,7 @@ def omit_dumps(text: str) -> str:
     if not count:
         return text
     # faulthandler writes a line in pieces, so a traceback can start on the same line.
-    return "\n".join(line for line in re.split(r"\r?\n", text) if _TRACEBACK in line or not _DUMP_LINE.search(line))
+    return "\n".join(line for line in re.split(r"\r?\n", text) if TRACEBACK in line or not _DUMP_LINE.search(line))
 
 
 class StderrTail:
@@ -95,7 +95,7 @@ class StderrTail:
             self._threads = 0
             self._crashed = bytearray()
             self._oldest = bytearray()
-        elif _TRACEBACK.encode() in line:
+        elif TRACEBACK.encode() in line:
             self._text.append(line)
         elif self.has_crash and (header := _HEADER.match(line)):
             self._threads += 1

@@ -3,7 +3,10 @@
 from unittest import TestCase
 
 from flodl_tw.agent.workers.exit_cause import NO_OOM_HINT, OOM_HINT, describe_sigkill, explain_killed_worker
-from flodl_tw.core.wire.rank_errors import RankError
+from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
+from flodl_tw.core.diagnosis.failure_text import format_cause
+from flodl_tw.core.diagnosis.signatures import Symptom, classify
+from flodl_tw.core.wire.rank_errors import RankError, decode_report, encode_report
 
 KILLED = "DataLoader worker (pid 7) is killed by signal: Killed."
 EXITED = "DataLoader worker (pid(s) 7) exited unexpectedly"
@@ -62,3 +65,36 @@ class WorkerCrashTests(TestCase):
 
     def test_signal_that_torch_has_named_is_not_repeated(self):
         self.assertEqual(self.explain(self.SEGFAULT, message=KILLED.replace("Killed", "Segmentation fault")), "")
+
+
+class WorkerMessageTests(TestCase):
+    MESSAGE = b"LLVM ERROR: CUDA error: no thread\n"
+    DUMP = WorkerCrashTests.ABORT + b'  File "worker.py", line 3 in _worker_loop\n'
+    TRACEBACK = b"[rank1]: Traceback (most recent call last):\n[rank1]: RuntimeError: the worker died\n"
+    ABORTED = KILLED.replace("Killed", "Aborted")
+
+    def explain(self, message, stderr, old=b""):
+        recent = stderr + self.TRACEBACK
+        return explain_killed_worker(RankError("RuntimeError", message), old + recent, lambda: "hint", len(recent))
+
+    def test_last_message_before_the_crash_is_quoted(self):
+        for message in (self.ABORTED, EXITED):
+            for crash in (self.DUMP, self.DUMP * 2, WorkerCrashTests.SEGFAULT, WorkerCrashTests.SEGFAULT * 2, b""):
+                error = self.explain(message, b"loading\n" + self.MESSAGE + crash)
+                self.assertEqual(error.child_message, "LLVM ERROR: CUDA error: no thread", crash)
+
+    def test_quote_has_no_effect_on_the_symptoms(self):
+        error = self.explain(self.ABORTED, self.MESSAGE + self.DUMP)
+        self.assertEqual(classify(error), {Symptom.DEAD_WORKER})
+
+    def test_unrelated_output_is_not_quoted(self):
+        self.assertEqual(self.explain(KILLED, self.MESSAGE).child_message, "")
+        self.assertEqual(self.explain(EXITED, b"", old=self.MESSAGE).child_message, "")
+        self.assertEqual(self.explain(self.ABORTED, b"INFO step 9\n" + self.DUMP + self.MESSAGE).child_message, "")
+
+    def test_quote_reaches_the_controller_and_every_form_of_the_cause(self):
+        error = self.explain("The loader failed. " * 9 + self.ABORTED, self.MESSAGE + self.DUMP)
+        _, received = decode_report(encode_report(1, error))
+        failure = RunFailure(FailureKind.RANK_EXIT, "", "a", 1, 1).with_error(received)
+        for text in (str(failure), "".join(format_cause(failure)), "".join(format_cause(failure, is_brief=True))):
+            self.assertEqual(text.count("last message before the crash: LLVM ERROR"), 1, text)

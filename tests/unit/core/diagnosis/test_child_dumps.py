@@ -50,6 +50,10 @@ class ChildDumpTests(TestCase):
         self.assertEqual(error.message, "a subprocess crashed: Segmentation fault")
         self.assertEqual(error.line, "/home/train.py:4 in score")
 
+    def test_message_before_the_crash_of_a_pools_worker_is_quoted(self):
+        error = explain_crashed_subprocess(POOL, keep_tail(b"LLVM ERROR: no thread\n" + DUMP), len(DUMP))
+        self.assertEqual(error.child_message, "LLVM ERROR: no thread")
+
     def test_old_crash_is_only_a_remark(self):
         error = explain_crashed_subprocess(POOL, keep_tail(DUMP + b"step 9\n"), len(b"step 9\n"))
         self.assertEqual((error.message, error.line), (f"terminated {REMARK}", POOL.line))
