@@ -14,7 +14,7 @@ from enum import IntEnum
 from itertools import groupby, pairwise
 from typing import Final, TypeVar
 
-from flodl_tw.core.frames import GAP, StackFrame
+from flodl_tw.core.frames import DIRECTORY_MARK, GAP, StackFrame
 from flodl_tw.core.sanitize import truncate
 
 OMITTED: Final = "…"
@@ -37,8 +37,9 @@ class _Weight(IntEnum):
 
 
 def _get_package(frame: StackFrame) -> str:
-    """Return the installed package, if any. No other file keeps its directory."""
-    return frame.file.partition("/")[0] if "/" in frame.file else ""
+    """Return the installed package, if any."""
+    is_installed = "/" in frame.file and not frame.file.startswith(DIRECTORY_MARK)
+    return frame.file.partition("/")[0] if is_installed else ""
 
 
 def _format_name(frame: StackFrame) -> str:

@@ -15,9 +15,11 @@ from typing import Final, NamedTuple
 from flodl_tw.core.diagnosis.blame import StallEvidence, Verdict, find_verdict, is_in_one_collective
 from flodl_tw.core.diagnosis.counters import select_responsive
 from flodl_tw.core.diagnosis.failure import MAX_CURRENT_SECS, FailureKind, Pause, RankPlace, RunFailure, format_places
+from flodl_tw.core.diagnosis.file_names import unify_file_names
 from flodl_tw.core.diagnosis.outages import describe_unreachable
 from flodl_tw.core.diagnosis.signatures import read_timeout_secs
 from flodl_tw.core.formatting import format_count
+from flodl_tw.core.frames import format_file
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run.control_links import ControlLinks
 from flodl_tw.core.run.events import ProgressResumed, ProgressStalled, RunEvent, StragglerFound
@@ -507,14 +509,15 @@ class HangDetector:
         # The last reports of a host that is cut off do not show where its ranks are now.
         unknown = {rank for member in self._round.outages.list_current() for rank in self._round.members[member]}
         samples = {rank: sample for rank, sample in shown.samples.items() if rank not in unknown}
-        places = group_places(samples, shown.locations, found.stall.rank, self._round.members)
+        locations = unify_file_names(shown.locations)
+        places = group_places(samples, locations, found.stall.rank, self._round.members)
 
         stall = replace(found.stall, locations=format_places(places) or None)
-        if stall.rank is not None and (own := shown.locations.get(stall.rank)):
-            stall = replace(stall, function=own.function, file=own.file, line=own.line)
+        if stall.rank is not None and (own := locations.get(stall.rank)):
+            stall = replace(stall, function=own.function, file=format_file(own.file), line=own.line)
 
         read_at = tuple(shown.find_oldest_read(place.ranks) for place in places)
-        located = {rank: each for rank, each in shown.locations.items() if rank in samples}
+        located = {rank: each for rank, each in locations.items() if rank in samples}
         threads = describe_threads(located)
         evidence = StallEvidence(samples, locations=located, world_size=self._progress.world_size)
         found = found._replace(is_in_one_collective=is_in_one_collective(evidence))
