@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import secrets
 import socket
 import sys
@@ -23,6 +24,7 @@ from flodl_tw.channels.preamble import PreambleFactory
 from flodl_tw.channels.rendezvous import RendezvousFactory
 from flodl_tw.channels.store import StoreFactory
 from flodl_tw.controller.controller import Controller
+from flodl_tw.controller.job_hooks import JobHooks
 from flodl_tw.controller.preload import PRELOAD_DELAY_SECS, preload_modules
 from flodl_tw.controller.token_watcher import TokenFile, TokenWatcher
 from flodl_tw.core.errors import SettingError
@@ -61,7 +63,7 @@ from flodl_tw.web.factory import StatusFactory
 
 if TYPE_CHECKING:
     from flodl_tw.controller.failover import FailoverService, IRunStore
-    from flodl_tw.controller.job_hooks import JobHooks
+    from flodl_tw.controller.notify_command import NotifyCommand
     from flodl_tw.forwarding.factory import ForwardFactory
     from flodl_tw.mux.tls import TlsAcceptor
     from flodl_tw.util.reactor import IReactor
@@ -133,7 +135,7 @@ class ControllerServer(MultiService):
 
     ``listen`` is an endpoint or a listening socket, which the server then owns. Without a token or open admission in
     ``settings``, only this user and root can join, on this machine. Stopping notifies every host and closes all
-    connections within 3 s.
+    connections within 3 s. It then waits for the command in ``settings.notify``.
     ``settings.after_run`` only decides whether another run follows; use ``when_over`` to stop the server after a run.
     """
 
@@ -164,6 +166,7 @@ class ControllerServer(MultiService):
         log_path = settings.event_log
         self.event_log = None if log_path is None else EventLog(log_path, self.controller.journal, self.disk)
         self.past_runs = self._create_archive(predecessor)
+        self.notify_command = self._create_notify_command(hooks or JobHooks())
 
         self.capacity = Capacity.from_descriptor_limit(reactor, sockets.get_descriptor_limit())
         self._forwarded: list[ForwardFactory] = []
@@ -293,6 +296,26 @@ class ControllerServer(MultiService):
             self.controller, settings.history, settings.drained_run, self.disk, is_draining, is_job=is_job
         )
 
+    def _create_notify_command(self, hooks: JobHooks) -> NotifyCommand | None:
+        settings = self._settings
+        if not settings.notify:
+            return None
+        # Imported here because process supervision slows the start of a controller that does not need it.
+        from flodl_tw.controller.notify_command import NotifyCommand
+
+        reactor = cast("IReactor", self._reactor)
+        command = NotifyCommand(
+            reactor, settings.notify, os.environ, settings.state_dir, hooks.show_warning, self._when_written
+        )
+        self.controller.on_notification = command.send
+        return command
+
+    def _when_written(self) -> Deferred[None]:
+        """Fire after the file I/O that is queued now."""
+        written: Deferred[None] = Deferred()
+        self.disk.submit(self._settings.history, lambda: None, written.callback)
+        return written
+
     def _create_mux(self, tls: TlsAcceptor | None, predecessor: Predecessor | None) -> MuxFactory:
         settings = self._settings
         return MuxFactory(
@@ -416,6 +439,9 @@ class ControllerServer(MultiService):
             self._preload_timer.cancel()
         await stopping
         await self._files.stopService()
+        # A launcher has yet to send its job's last notification.
+        if self.notify_command is not None and not self._settings.run.is_job:
+            await self.notify_command.close()
 
     async def _wait_for_forwards(self) -> None:
         """Wait up to the configured grace period for forwarded connections to close."""

@@ -94,6 +94,8 @@ class ControllerSettings:
     """The names of a job's endpoint. The owner may use them in the Host header."""
     view_key: str = field(default_factory=generate_view_key, repr=False, compare=False)
     """The key in the dashboard's link. It allows reading the status, but not logs, stacks or actions."""
+    notify: str | None = field(default=None, repr=False)
+    """The shell command of ``--notify``. It needs a reactor that can start processes."""
 
     @property
     def admits_local_users(self) -> bool:
@@ -199,6 +201,7 @@ def _read_settings(options: OptionReader, cluster: ClusterFile | None) -> Contro
         event_log=Path(event_log).absolute() if event_log else None,
         advertised=None if cluster is None else cluster.host,
         tls=listener.read_server_tls(options),
+        notify=options[shared.NOTIFY],
         warnings=(*warnings, *_list_warnings(options, cluster, run)),
     )
 

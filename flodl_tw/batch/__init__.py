@@ -3,7 +3,7 @@
 Read ``verdict.py`` first, and then ``cli/batch.py``, which builds the parts.
 
     verdict      decides between COMPLETED, FAILED and a requeue, without I/O
-    supervisor   waits for ``srun``, stops the training at a signal, and carries out the verdict
+    supervisor   waits for ``srun``, stops the training at a signal, carries out the verdict, and notifies of it
     allocation   reads the job's nodes from Slurm's variables
     commands     the ``srun`` commands of the launchers and of the watchdog
     step         the ``srun`` process

@@ -1,4 +1,4 @@
-"""Builds the ``srun`` commands of a batch job. No argument contains the token."""
+"""Builds the ``srun`` commands of a batch job. No argument contains the token or a shell command."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from flodl_tw.batch.allocation import Allocation
 from flodl_tw.config import launch_options as opt
 from flodl_tw.config.batch_options import CHOSEN, MIN_NODES, SRUN
 from flodl_tw.config.command_options import COMMANDS
-from flodl_tw.config.reader import OptionReader
+from flodl_tw.config.reader import OptionReader, environment_name
 from flodl_tw.config.shared_options import MAX_RESTARTS
+from flodl_tw.config.shell_commands import SHELL_OPTIONS
 from flodl_tw.config.value_types import Flag
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.formatting import format_count
@@ -67,6 +68,11 @@ def build_launch_command(
     ]
 
 
+def build_launch_variables(options: OptionReader) -> dict[str, str]:
+    """Return the variables for the options that may contain a secret. Every user can read the arguments of ``srun``."""
+    return {environment_name(option.name): options[option] or "" for option in SHELL_OPTIONS if option in options}
+
+
 def _check_options(options: OptionReader) -> None:
     # Report an invalid value once, instead of on every node.
     for option in COMMANDS["batch"].options:
@@ -118,7 +124,7 @@ def _forward_options(args: Mapping[str, object]) -> Iterator[str]:
     """Yield the options on the command line that ``batch`` leaves as they are."""
     for option in COMMANDS["batch"].options:
         value = args.get(option.name)
-        if value is not None and option not in (MIN_NODES, SRUN, MAX_RESTARTS, opt.RDZV_CONF):
+        if value is not None and option not in (MIN_NODES, SRUN, MAX_RESTARTS, opt.RDZV_CONF, *SHELL_OPTIONS):
             yield f"--{option.name}" if isinstance(option.type, Flag) else f"--{option.name}={value}"
 
 

@@ -9,19 +9,22 @@ from __future__ import annotations
 import hmac
 import json
 import socket
-from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.json_fields import Fields, ShapeError, decode_object
+from flodl_tw.core.sanitize import truncate
+from flodl_tw.core.status.notification import Notification
 from flodl_tw.core.status.report import Report
 
 if TYPE_CHECKING:
     from flodl_tw.core.run.round import Round
 
 SEND_SECS: Final = 5.0
-MAX_RESULT_BYTES: Final = 8192
+MAX_RESULT_BYTES: Final = 128 << 10
+MAX_SUMMARY_CHARS: Final = 10_000
+"""Keeps the result within one datagram. In JSON, a character takes up to 12 bytes."""
 _TAG_BYTES: Final = 32
 _DEPARTURES: Final = (FailureKind.HOST_LOST.value, FailureKind.PREEMPTED.value)
 
@@ -44,6 +47,12 @@ class Training:
     """A host that counted an OOM kill in the last round."""
     unsettled_host: str | None = None
     """A host of the last round whose background save may have been cut off."""
+    job_id: str | None = None
+    summary: str = ""
+    """The lines of the last notification."""
+
+    def with_notification(self, end: Notification) -> Training:
+        return replace(self, job_id=end.job_id, summary=truncate("\n".join(end.lines), MAX_SUMMARY_CHARS))
 
 
 def describe_training(report: Report, secs: float, round_: Round | None, status: int, step: str) -> Training:
@@ -87,16 +96,22 @@ def decode_result(token: bytes, datagram: bytes) -> Training | None:
             has_lost_host=fields.get_bool("has_lost_host"),
             oom_host=fields.get_optional("oom_host", fields.get_str),
             unsettled_host=fields.get_optional("unsettled_host", fields.get_str),
+            job_id=fields.get_optional("job_id", fields.get_str),
+            summary=fields.get_str("summary"),
         )
     except ShapeError:
         return None
 
 
-def send_result(token: bytes, training: Training) -> None:
-    """Send the result if ``batch`` has started this launcher. Otherwise nothing has the address."""
-    with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
-        sock.settimeout(SEND_SECS)
-        sock.sendto(encode_result(token, training), get_address(token))
+def send_result(token: bytes, training: Training) -> bool:
+    """Return whether the result was sent. Unless ``batch`` has started this launcher, nothing has the address."""
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+            sock.settimeout(SEND_SECS)
+            sock.sendto(encode_result(token, training), get_address(token))
+    except OSError:
+        return False
+    return True
 
 
 def _sign(token: bytes, data: bytes) -> bytes:

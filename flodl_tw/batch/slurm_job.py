@@ -8,7 +8,7 @@ import subprocess
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeVar
 
 ATTEMPTS: Final = 4
 RETRY_SECS: Final = 5
@@ -17,6 +17,8 @@ _FORMAT: Final = "State:|,NumNodes:|,PreemptTime:|,TimeLimit:|,TimeLeft:|,NodeLi
 _DURATION: Final = re.compile(r"(?:([0-9]+)-)?(?:([0-9]+):)?([0-9]+):([0-9]+)")
 _USER_DEFAULTS: Final = ("SQUEUE_", "SCANCEL_", "SCONTROL_", "SLURM_TIME_FORMAT", "SLURM_CLUSTERS")
 """The prefixes of the variables that could hide the job, or change the output."""
+
+Result = TypeVar("Result")
 
 
 class SlurmError(Exception):
@@ -92,16 +94,18 @@ class SlurmJob:
         match = re.search(r"SLURM_VERSION *= ([0-9]+)\.([0-9]+)\.([0-9]+)", config)
         return match is None or (24, 5, 0) <= tuple(map(int, match.groups())) < (26, 5, 5)
 
-    def requeue(self) -> None:
-        """Requeue the job unless it has ended, or raise SlurmError."""
-        self._retry(self._requeue_if_running, ATTEMPTS)
+    def requeue(self) -> bool:
+        """Requeue the job, or raise SlurmError. Return False if it has already ended."""
+        return self._retry(self._requeue_if_running, ATTEMPTS)
 
-    def _requeue_if_running(self) -> str:
+    def _requeue_if_running(self) -> bool:
         state = self.read(attempts=1)
         if state is None:
             raise SlurmError("squeue does not answer")
         # scontrol would also requeue a job that the user has cancelled since the last attempt.
-        return self._run("scontrol", "requeue", self.name) if state.is_running else ""
+        if state.is_running:
+            self._run("scontrol", "requeue", self.name)
+        return state.is_running
 
     def cancel(self) -> None:
         self._query("scancel", self.name)
@@ -113,7 +117,7 @@ class SlurmJob:
         except SlurmError:
             return ""
 
-    def _retry(self, call: Callable[[], str], attempts: int) -> str:
+    def _retry(self, call: Callable[[], Result], attempts: int) -> Result:
         """Repeat a call that fails, because slurmctld may be too busy to answer."""
         for _ in range(attempts - 1):
             try:

@@ -24,6 +24,7 @@ from flodl_tw.batch.slurm_job import JobState, SlurmError, SlurmJob
 from flodl_tw.batch.verdict import OUT_OF_TIME, Action, Ending, Verdict, decide, is_cut_short
 from flodl_tw.core.errors import TRANSIENT
 from flodl_tw.core.sanitize import make_printable
+from flodl_tw.core.status.notification import Notification, Occasion
 from flodl_tw.core.status.report import ABORTED
 from flodl_tw.util.one_shot import OneShot
 
@@ -42,6 +43,8 @@ FLUSH_SECS: Final = 10
 REMOVAL_SECS: Final = 480
 """Time for Slurm to remove a node that has left. It notices that some time after SlurmdTimeout."""
 REMOVAL_POLL_SECS: Final = 60
+REQUEUE_SIGNAL_SECS: Final = 3
+"""Time for the SIGTERM with which Slurm ends the processes of a requeued job."""
 
 Result = TypeVar("Result")
 
@@ -62,6 +65,8 @@ class Supervisor:
     kill_srun: Callable[[], None]
     log: Callable[[str], None]
     is_wrapped: bool = False
+    notify: Callable[[Notification], None] | None = None
+    """Receives the last notification of this run of the job. The controller's launcher sends the earlier ones."""
 
     def __post_init__(self) -> None:
         self.stop_signal: int | None = None
@@ -77,6 +82,8 @@ class Supervisor:
         self._requeueing: Deferred[None] | None = None
         self._has_srun_exited = False
         self._has_killed_srun = False
+        self._is_requeued = False
+        self._verdict_lines: list[str] = []
 
     async def run(self, srun: Deferred[int]) -> int:
         """Return the job's exit status. ``srun`` fires with that of the launchers' step."""
@@ -88,7 +95,11 @@ class Supervisor:
         if not self.stop_signal:
             status = await self._end(None if self._has_killed_srun else srun_status)
         await self._stop_handler
-        return SIGNAL_BASE + self.stop_signal if self.stop_signal else status
+        if self.stop_signal:
+            status = SIGNAL_BASE + self.stop_signal
+        if self.notify is not None:
+            await self._notify_end(self.notify, status)
+        return status
 
     @property
     def _signal_age(self) -> float | None:
@@ -184,7 +195,7 @@ class Supervisor:
             return status
 
         if verdict.reason:
-            self.log(make_printable(f"job {self.job.name} has failed, because {verdict.reason}"))
+            self._log_verdict(f"job {self.job.name} has failed, because {verdict.reason}")
         if state is not None and state.is_running and self.extra_run.is_expected:
             await self._prevent_extra_run(status)
         return status
@@ -218,11 +229,14 @@ class Supervisor:
         await self._requeueing
 
     async def _request_requeue(self, verdict: Verdict) -> None:
-        self.log(f"requeueing job {self.job.name}, because {verdict.reason}")
+        self._log_verdict(f"requeueing job {self.job.name}, because {verdict.reason}")
         try:
-            await self.run_blocking(self.job.requeue)
+            self._is_requeued = await self.run_blocking(self.job.requeue)
         except SlurmError as error:
-            self.log(make_printable(f"cannot requeue job {self.job.name} ({error}); submit it again to resume"))
+            self._log_verdict(f"cannot requeue job {self.job.name} ({error}); submit it again to resume")
+
+        if self._is_requeued and self.notify is not None:
+            await self._notify_requeue(self.notify, verdict)
 
     async def _expect_extra_run(self) -> None:
         if await self.run_blocking(self.job.has_extra_run):
@@ -235,3 +249,37 @@ class Supervisor:
             await self.run_blocking(self.job.cancel)
         else:
             self.extra_run.record_end(status)
+
+    # The last notification
+
+    def _log_verdict(self, text: str) -> None:
+        line = make_printable(text)
+        self._verdict_lines.append(line)
+        self.log(line)
+
+    async def _notify_requeue(self, notify: Callable[[Notification], None], verdict: Verdict) -> None:
+        # Slurm's signal would also kill the command.
+        with suppress(defer.TimeoutError):
+            await self._stop_signaled.wait().addTimeout(REQUEUE_SIGNAL_SECS, self.clock)
+
+        # At the time limit, the summary describes only the abort that this process has requested.
+        summary = [] if self._training is None or verdict is OUT_OF_TIME else self._training.summary.splitlines()
+        notify(self._create_notification(Occasion.RESTART, summary))
+
+    async def _notify_end(self, notify: Callable[[Notification], None], status: int) -> None:
+        # Slurm's signal can end the step before its answer to the requeue arrives.
+        if self._requeueing is not None:
+            await self._requeueing
+        if self._is_requeued:
+            return
+
+        if self._training is None:
+            summary = [f"job {self.job.name} has ended with status {status} and no result; see its output"]
+        else:
+            summary = self._training.summary.splitlines()
+        notify(self._create_notification(Occasion.END, summary))
+
+    def _create_notification(self, occasion: Occasion, summary: list[str]) -> Notification:
+        # Slurm's name for the job also works in --job.
+        job_id = self.job.name if self._training is None else self._training.job_id
+        return Notification(occasion, (*summary, *self._verdict_lines), job_id)

@@ -237,7 +237,7 @@ COMMANDS = {
     "run": Command(
         "Run PROGRAM on this machine with a built-in controller.",
         "-n 4 -- python train.py",
-        (STANDALONE, shared.RESTARTS, *_WORKERS, HISTORY, shared.JOB_STORE),
+        (STANDALONE, shared.RESTARTS, *_WORKERS, HISTORY, shared.NOTIFICATIONS, shared.JOB_STORE),
         common=(TOTAL_NPROC, DEVICES, shared.MAX_RESTARTS, AUTO_RESUME, shared.HANG_TIMEOUT, WARM_RESTART),
         has_program=True,
     ),

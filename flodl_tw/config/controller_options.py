@@ -225,6 +225,7 @@ CONTROLLER = Command(
         shared.SIGNATURES,
         shared.LOGGING,
         EVENTS,
+        shared.NOTIFICATIONS,
         TORCH_STORE,
         FLODL,
         FORWARDING,

@@ -63,6 +63,14 @@ HANG_STARTUP_TIMEOUT = RESTARTS.add(
     default_help="--hang-timeout, if set, but at least 600",
 )
 
+NOTIFICATIONS = Group("Logging")
+NOTIFY = NOTIFICATIONS.add(
+    "notify",
+    Text("COMMAND"),
+    None,
+    "Shell command to run on the controller's host at each stall and restart, and at the end. It reads the message.",
+)
+
 # The ranks of ``run`` are on the controller's machine, so it does not have this option.
 OUTAGES = Group(RESTARTS.title)
 OUTAGE_TIMEOUT = OUTAGES.add(

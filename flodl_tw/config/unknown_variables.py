@@ -12,8 +12,10 @@ from flodl_tw.core.sanitize import MAX_VALUE_CHARS, make_printable
 from flodl_tw.core.tokens import TOKEN_VARIABLE, redact_token_like
 from flodl_tw.limits import SCALE_VARIABLE
 
-_SET_FOR_RANKS: Final = frozenset(
+EVENT_VARIABLE: Final = "FLODL_TW_EVENT"
+_SET_FOR_CHILDREN: Final = frozenset(
     {
+        EVENT_VARIABLE,
         "FLODL_TW_PROBE_SOCKET",
         "FLODL_TW_RANK0_ADDR",
         "FLODL_TW_STEP_FILE",
@@ -23,7 +25,7 @@ _SET_FOR_RANKS: Final = frozenset(
         "FLODL_TW_WARM_SERVER",
     }
 )
-"""A command that a rank starts inherits these."""
+"""A command that a rank or ``--notify`` starts inherits these."""
 _WITH_FLODL_PREFIX: Final = {"token": TOKEN_VARIABLE, "join-token": TOKEN_VARIABLE, "net-timeout-scale": SCALE_VARIABLE}
 # Kubernetes sets these for each Service, such as flodl-tw-head. The source is the kubelet's envvars.go at 0359a856.
 _SERVICE_NAME: Final = r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_[0-9]+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)\Z"
@@ -32,7 +34,7 @@ _SERVICE_URLS: Final = ("tcp://", "udp://", "sctp://")
 
 def describe_unknown_variables(environ: Mapping[str, str]) -> list[str]:
     """Return a warning for each unknown variable. It omits the value, which may be a secret."""
-    names = {name for name, text in environ.items() if text and name.startswith(ENVIRONMENT_PREFIX)} - _SET_FOR_RANKS
+    names = {name for name, text in environ.items() if text and name.startswith(ENVIRONMENT_PREFIX)} - _SET_FOR_CHILDREN
     if not names:
         return []
     known = _list_variables()

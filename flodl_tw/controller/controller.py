@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -29,6 +29,7 @@ from flodl_tw.core.run.run import Run, RunEnd
 from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.run.state import RunState
 from flodl_tw.core.status.event_counts import EventCounts
+from flodl_tw.core.status.notification import Notification, Occasion
 from flodl_tw.core.status.output_archive import OutputArchive
 from flodl_tw.core.status.report import Report
 from flodl_tw.core.status.report_builder import ReportBuilder
@@ -92,6 +93,7 @@ class Controller:
         self.quarantine: Quarantine = {}
         self.sessions: SessionRegistry | None = None
         """None unless ``--resume-timeout`` is set."""
+        self.on_notification: Callable[[Notification], None] = lambda notification: None
         self._rearm = rearm
         self._hooks = hooks or JobHooks()
         self.create_run()
@@ -127,6 +129,10 @@ class Controller:
     def finish_summary(self) -> Notice | None:
         """Return the current run's summary without waiting for more evidence, or None if the run has not ended."""
         return self.announcer.update_summary() if self.run.state.has_ended else None
+
+    def describe_end(self) -> Notification:
+        """Return a job's last notification. Call this after ``stop``."""
+        return self.announcer.describe_end(self.finish_summary())
 
     def record_job(self, job_id: str, command: tuple[str, ...], script: str | None) -> None:
         """Name the launcher's job in the current run's report."""
@@ -301,13 +307,18 @@ class Controller:
         )
         if self.sessions is not None:
             self.sessions.watch(self.run)
-        self.announcer = Announcer(self.clock, self.run, self.build_report, self._hooks)
+        self.announcer = Announcer(self.clock, self.run, self.build_report, self._hooks, self._send_notification)
         self.imports = ImportRelay(self.run)
         self._checks: StartupChecks | None = None
         self._examiner: HostExaminer | None = None
         self._state_json = StateJson(self.run)
         self._formed: OneShot[World] = OneShot()
         self._ended: OneShot[RunEnd] = OneShot()
+
+    def _send_notification(self, notification: Notification) -> None:
+        if notification.occasion is Occasion.STALL and self.sessions is not None:
+            self.sessions.request_save()
+        self.on_notification(notification)
 
     def _evaluate(self) -> None:
         number = self.run.rounds.number

@@ -28,4 +28,5 @@ Ending
     The local agents finish first. Unless a signal has stopped this node, its controller then stays up until the run
     ends, because other nodes may still be training. The report comes last, since stopping the controller can be what
     gives the run its result. Under Slurm, the result also goes to ``flodl-tw batch``, if that has started the step.
+    That then sends the last notification of ``--notify``, which is otherwise the launcher's last act.
 """

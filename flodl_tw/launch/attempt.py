@@ -15,6 +15,7 @@ from typing import Final
 
 from flodl_tw.config.command_options import COMMANDS
 from flodl_tw.config.reader import environment_name, normalize_flags
+from flodl_tw.config.shell_commands import hide_shell_commands
 from flodl_tw.core.errors import SettingError, UsageError
 from flodl_tw.core.redaction import redact_command, redact_secrets, register_secrets
 from flodl_tw.core.sanitize import make_printable
@@ -86,7 +87,7 @@ def _try_briefly(work: Callable[[], object]) -> bool:
 
 
 def format_command(argv: Sequence[str]) -> tuple[str, ...]:
-    return ("flodl-tw", *map(make_printable, redact_command(argv)))
+    return ("flodl-tw", *map(make_printable, redact_command(hide_shell_commands(argv))))
 
 
 @contextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from signal import SIGINT
 from typing import Final, Protocol
 
 from flodl_tw.agent.evidence.memory import Memory
@@ -13,11 +14,13 @@ from flodl_tw.config import command_options, controller_options, shared_options
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.controller.controller import Controller
 from flodl_tw.core.membership.window_policy import WindowSettings
+from flodl_tw.core.status.notification import Notification
 from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.launch.node import LocalController
 from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.limits import SCALE_VARIABLE
+from flodl_tw.server import ControllerServer
 from flodl_tw.settings import ControllerSettings
 from flodl_tw.util.output_writer import OutputWriter
 
@@ -108,11 +111,21 @@ class Job:
     def __post_init__(self) -> None:
         # The controller's log would duplicate the agents' messages.
         self.agents.show_log("critical")
+        self._is_interrupted = False
 
     def handle_signal(self, number: int) -> None:
         self.controller.record_signal(number, self.reporter.settings.host)
         self.agents.handle_signal(number)
         self.controller.handle_signal(number)
+        if number == SIGINT:
+            self._handle_ctrl_c()
+
+    def _handle_ctrl_c(self) -> None:
+        """Stop waiting for the last notification, unless this is the first Ctrl-C."""
+        server = self.controller.server
+        if self._is_interrupted and server is not None and server.notify_command is not None:
+            server.notify_command.abandon()
+        self._is_interrupted = True
 
     async def run(self) -> int:
         """Run the agents, stop the controller and report the result. Return the command's exit status."""
@@ -132,7 +145,7 @@ class Job:
 
         status = outcome.status or controller.stop_status or (aborted(str(failure)).status if failure else 0)
         if server is not None:
-            self._tell_batch(server.controller, status)
+            self._send_result(server, status)
         if status and controller.writes_error_file:
             if failure:
                 cause = str(failure)
@@ -143,18 +156,26 @@ class Job:
             else:
                 cause = "the launcher received a signal"
             await reporter.write_error_file(outcome.error_record, cause, status)
+
+        if server is not None and server.notify_command is not None:
+            await server.notify_command.close()
         return status
 
-    def _tell_batch(self, controller: Controller, status: int) -> None:
-        """Hand the result to ``flodl-tw batch``, which may have started this Slurm step."""
+    def _send_result(self, server: ControllerServer, status: int) -> None:
+        """Send the last notification, or leave it to ``flodl-tw batch``, which knows whether the job is requeued."""
+        end = server.controller.describe_end()
+        if not self._tell_batch(server.controller, status, end):
+            server.controller.on_notification(end)
+
+    def _tell_batch(self, controller: Controller, status: int, end: Notification) -> bool:
+        """Hand the result to ``flodl-tw batch``. Return whether that has started this Slurm step, and received it."""
         settings = self.reporter.settings
-        if settings.slurm_step and settings.token is not None:
-            secs = controller.clock.seconds() - controller.reporter.timeline.started_at
-            report = controller.build_report()
-            send_result(
-                settings.token,
-                describe_training(report, secs, controller.run.latest_round, status, settings.slurm_step),
-            )
+        if not settings.slurm_step or settings.token is None:
+            return False
+        secs = controller.clock.seconds() - controller.reporter.timeline.started_at
+        report = controller.build_report()
+        training = describe_training(report, secs, controller.run.latest_round, status, settings.slurm_step)
+        return send_result(settings.token, training.with_notification(end))
 
     def _record_losses(self) -> None:
         """Record what no agent has reported, because it happened over ssh or after the ranks' exits."""

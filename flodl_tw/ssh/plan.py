@@ -17,8 +17,8 @@ from flodl_tw.config import command_options as cmd
 from flodl_tw.config import launch_options as opt
 from flodl_tw.config.hostfile import SshHost, read_hostfile
 from flodl_tw.config.option import AnyOption
-from flodl_tw.config.reader import ENVIRONMENT_PREFIX, OptionReader, parse_value
-from flodl_tw.config.shared_options import RANK_MULTIPLE, TOKEN_FILE
+from flodl_tw.config.reader import ENVIRONMENT_PREFIX, OptionReader, environment_name, parse_value
+from flodl_tw.config.shared_options import NOTIFY, RANK_MULTIPLE, TOKEN_FILE
 from flodl_tw.config.value_types import Integer
 from flodl_tw.core.addresses import LOOPBACK, classify, is_address, parse_endpoint
 from flodl_tw.core.errors import SettingError
@@ -124,7 +124,7 @@ def _warn_of_gpu_masks(options: OptionReader, mode: AnyOption, warn: Callable[[s
 def read_ssh_configs(plan: Plan, options: OptionReader) -> Plan:
     """Return the plan with each remote host's ssh configuration. This runs ssh, but does not log in."""
     remote = [host for host in plan.hosts if not is_local(host)]
-    texts = client_config.query_configs(_find_ssh(options), remote, options.environ)
+    texts = client_config.query_configs(_find_ssh(options), remote, _build_environ(options, None))
     configs = {host.name: text for host, text in zip(remote, texts, strict=True)}
     hosts = [replace(host, ssh_config=configs.get(host.name, "")) for host in plan.hosts]
 
@@ -327,6 +327,7 @@ def _build_environ(options: OptionReader, agent_variables: Mapping[str, str] | N
     environ = {name: text for name, text in options.environ.items() if not name.startswith("SLURM_STEP")}
     environ |= agent_variables or {}
     environ.pop(TOKEN_VARIABLE, None)
+    environ.pop(environment_name(NOTIFY.name), None)
     return environ
 
 
@@ -344,8 +345,9 @@ def _describe_job(
 ) -> dict[str, object]:
     """Return the part of ``Login.job`` that is the same for every host."""
     assert plan.controller.token is not None
+    sent = {name: value for name, value in args.items() if value is not None and name != NOTIFY.name}
     return {
-        "args": {name: encode_text(str(value)) for name, value in args.items() if value is not None},
+        "args": {name: encode_text(str(value)) for name, value in sent.items()},
         "program": list(map(encode_text, program)),
         "token": plan.controller.token.hex(),
         "port": port,

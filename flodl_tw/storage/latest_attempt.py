@@ -24,6 +24,7 @@ from flodl_tw.core.status.report import RUNNING, Report
 from flodl_tw.core.status.timeline import UNKNOWN
 from flodl_tw.storage.job_dir import JobDirectory
 from flodl_tw.storage.liveness import check_writer, describe_writer
+from flodl_tw.storage.report_reader import parse_report
 from flodl_tw.util.files import read_object, write_atomically
 
 NAME: Final = "latest.json"
@@ -66,7 +67,7 @@ def read_attempt(directory: JobDirectory) -> Attempt | None:
 
 
 def _parse(stored: Fields) -> Attempt:
-    report = Report.from_json(stored)
+    report = parse_report(stored)
     if report.result == RUNNING:
         report.result, reason = check_writer(stored.get_object("writer"))
         report.reason = f"only its start is recorded; {reason}"

@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from flodl_tw.config.shell_commands import hide_shell_commands
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.json_fields import Fields, decode_object
@@ -34,6 +35,14 @@ def read_saved(run: Path) -> Fields:
     return saved
 
 
+def parse_report(stored: Fields) -> Report:
+    """Return a stored report, or raise ShapeError."""
+    report = Report.from_json(stored)
+    # Releases up to 0.12.3 stored the command of --health-check.
+    report.command = (*report.command[:1], *hide_shell_commands(report.command[1:]))
+    return report
+
+
 def list_runs(directory: Path) -> dict[Path, float]:
     """Return the start time of each archived run, by its path without a suffix."""
     runs = {}
@@ -53,7 +62,7 @@ def read_report(run: Path, warn: Callable[[str], None]) -> Report:
     path = run.with_suffix(SUFFIX)
     try:
         stored = read_saved(run)
-        report = Report.from_json(stored)
+        report = parse_report(stored)
         result, reason = check_writer(stored.get_object("writer"))
     except (OSError, ValueError) as error:
         if not isinstance(error, FileNotFoundError):

@@ -27,7 +27,7 @@ from flodl_tw.agent.gpu.devices import DeviceSelection, ToolError
 from flodl_tw.agent.gpu.status import RECOVERY_TIMEOUT_SECS
 from flodl_tw.agent.gpu.visibility import find_rank_gpus
 from flodl_tw.agent.settings import AgentSettings
-from flodl_tw.agent.workers.guarded_process import GuardedProcess
+from flodl_tw.agent.workers.shell_command import run_shell_command
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.environ import GPU_MASK_VARIABLES, inheritable_environ
 from flodl_tw.core.errors import SettingError, TemporaryError
@@ -173,19 +173,14 @@ class HealthChecker:
                 last_line.append(line.strip())
 
         try:
-            process = GuardedProcess(self.reactor, self.guardian, ("/bin/sh", "-c", command), environ, read_line)
+            code = await run_shell_command(self.reactor, self.guardian, command, environ, timeout, read_line)
         except OSError as error:
             raise UnhealthyError(f"the health check cannot start: {describe_spawn_error(error)}") from None
-        try:
-            # Do not wait for the exit after a timeout: a process that is stuck in a driver survives SIGKILL.
-            await process.ended.wait().addTimeout(timeout, self.reactor, lambda result, secs: None)
-        finally:
-            process.terminate()
         output = f" ({last_line[0]})" if last_line else ""
-        if process.exit_code is None:
+        if code is None:
             raise UnhealthyError(f"the health check timed out after {timeout:g} s (--health-check-timeout){output}")
-        if process.exit_code:
-            raise UnhealthyError(f"the health check exited with {format_exit_code(process.exit_code)}{output}")
+        if code:
+            raise UnhealthyError(f"the health check exited with {format_exit_code(code)}{output}")
 
 
 def _find_fault(selection: DeviceSelection) -> str | None:

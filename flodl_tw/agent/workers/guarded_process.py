@@ -40,7 +40,7 @@ class GuardedProcess(ProcessProtocol):
         argv: Sequence[str],
         environ: Mapping[str, str],
         on_line: Callable[[str], None],
-        stdin: int | None = None,
+        stdin: int | bytes | None = None,
     ) -> None:
         self.exit_code: int | None = None
         """The exit status, or -N for signal N; None while the process runs."""

@@ -88,6 +88,8 @@ class RunState:
     """The warning of each connected host that has a bad GPU, which the job might not use."""
     has_stalled: bool = False
     """Whether this controller has reported a stall in any round."""
+    notified_stall: int | None = None
+    """The ranks' total of collectives at this round's stall, once ``--notify`` has been told of it."""
     signals: RoundSignals = field(default_factory=RoundSignals)
 
     @property
@@ -125,6 +127,7 @@ class RunState:
         self.round_number += 1
         self.restart_request = None
         self.reloads_code = False
+        self.notified_stall = None
         self.signals = RoundSignals()
         if isinstance(reason, RunFailure):
             self.first_restart_cause = self.first_restart_cause or reason

@@ -289,6 +289,7 @@ class NodeTests(SynchronousTestCase):
 
     def read_error_file_cause(self, node, outcome):
         node.server.controller.run.links.clear()
+        node.server.notify_command = None
         reporter = create_reporter()
         status = Deferred.fromCoroutine(Job(Mock(run=AsyncMock(return_value=[outcome])), node, reporter).run())
         self.clock.advance(1)

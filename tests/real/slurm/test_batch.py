@@ -26,6 +26,19 @@ class OptionTests(SlurmTestCase):
         self.submit("-N2 --export=NONE", f"{exports}exec flodl-tw batch --nproc-per-node 2 -- python rank.py")
         self.assert_completes(4)
 
+    @full_only
+    def test_requeue_is_notified_as_a_restart_and_only_the_last_run_as_an_end(self):
+        # The command must outlive the SIGTERM that follows the requeue.
+        self.cluster.environ["FLODL_TW_NOTIFY"] = "sleep 2; (echo $FLODL_TW_EVENT; cat) >>notices"
+        self.submit_template("-N2")
+        self.wait_for_events(2, "start")
+        self.shell(f"scancel --batch --signal=USR1 {self.job}")
+        self.resume_after_requeue()
+        self.assert_completes(2)
+        notices = self.read("notices")
+        self.assertEqual(re.findall(r"(?m)^\w+$", notices), ["restart", "end"])
+        self.assertRegex(notices, "(?s)reached its time limit.*job succeeded")
+
     def test_token_is_in_no_argument_and_no_rank(self):
         self.cluster.environ["FLODL_JOIN_TOKEN"] = "ab" * 16
         self.submit_template("-N1 --nodelist=node1")

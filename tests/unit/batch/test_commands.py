@@ -43,8 +43,8 @@ class CommandTests(unittest.TestCase):
             self.assertLessEqual({"--max-restarts=0", "--nnodes=1:2"}, set(read_launch(f"{line} -- true", **variables)))
 
     def test_other_options_and_the_program_are_passed_on(self):
-        arguments = read_launch("--auto-resume -t 3 --health-check='a b' --rdzv-conf join_timeout=9 -- run -- --nnodes")
-        expected = {"--auto-resume", "--tee=3", "--health-check=a b", "--rdzv-conf=last_call_timeout=60,join_timeout=9"}
+        arguments = read_launch("--auto-resume -t 3 --role='a b' --rdzv-conf join_timeout=9 -- run -- --nnodes")
+        expected = {"--auto-resume", "--tee=3", "--role=a b", "--rdzv-conf=last_call_timeout=60,join_timeout=9"}
         self.assertLessEqual(expected, set(arguments))
         self.assertEqual(arguments[-3:], ["run", "--", "--nnodes"])
 

@@ -60,6 +60,11 @@ class HostfilePlanTests(PlanTestCase):
         self.assertEqual((plan.nnodes, plan.controller.run.rounds.spare_ranks), ((3, 3), 0))
         self.assertEqual([plan.can_form(plan.hosts[:count]) for count in (2, 3)], [False, True])
 
+    def test_notify_command_stays_with_the_controller(self):
+        for options, environ in (("--notify=T0hook", {}), ("", {"FLODL_TW_NOTIFY": "T0hook"})):
+            self.assertEqual(self.plan(options, **environ).controller.notify, "T0hook")
+            self.assertNotIn("T0hook", repr([(each.argv, each.environ, each.setup, each.job) for each in self.logins]))
+
     def test_store_limits_are_those_of_launch(self):
         with patch("flodl_tw.launch.job.Memory.read_capacity", return_value=64 << 30):
             limits = self.plan("--store-max-keys 5").controller.run.store

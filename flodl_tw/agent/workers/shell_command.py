@@ -1,0 +1,37 @@
+"""Runs a user's shell command with a time limit, for ``--health-check`` and ``--notify``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from twisted.internet.interfaces import IReactorTime
+
+from flodl_tw.agent.workers.guarded_process import GuardedProcess
+from flodl_tw.agent.workers.spawn import Guardian
+
+_VARIABLE: Final = "FLODL_INTERNAL_SHELL_COMMAND"
+_SHELL: Final = ("/bin/sh", "-c", f'eval "unset {_VARIABLE}; ${_VARIABLE}"')
+"""The command may contain a secret, and every user of the machine can read a process's arguments."""
+
+
+async def run_shell_command(
+    clock: IReactorTime,
+    guardian: Guardian,
+    command: str,
+    environ: Mapping[str, str],
+    timeout: float,
+    on_line: Callable[[str], None] = lambda line: None,
+    stdin: bytes | None = None,
+) -> int | None:
+    """Return the exit code, or None after the timeout. Raise OSError if the shell cannot start.
+
+    The command's whole session is killed when it exits, when it times out, and when the caller cancels.
+    """
+    process = GuardedProcess(clock, guardian, _SHELL, {**environ, _VARIABLE: command}, on_line, stdin)
+    try:
+        # Do not wait for the exit after a timeout: a process that is stuck in a driver survives SIGKILL.
+        await process.ended.wait().addTimeout(timeout, clock, lambda result, secs: None)
+    finally:
+        process.terminate()
+    return process.exit_code
