@@ -361,7 +361,14 @@ class Controller:
         publish = partial(self.journal.publish, run.run_id)
         reported = last.reported if last else set()
         self._checks = StartupChecks(
-            self.clock, self.requests, run, run.round, publish, self.schedule_evaluation, reported
+            self.clock,
+            self.requests,
+            run,
+            run.round,
+            publish,
+            self.schedule_evaluation,
+            reported,
+            self.reporter.record_software,
         )
         self._checks.start()
         self._examiner = HostExaminer(self.requests, run, run.round)

@@ -19,6 +19,10 @@ class InProcessJob(Job):
         super().__post_init__()
         self.agents.on_hangup = self._stop_controller
 
+    async def _complete_report(self) -> None:
+        if self.controller.server is not None:
+            await self.reporter.add_versions(self.controller.server)
+
     @property
     def _serves_only_other_hosts(self) -> bool:
         """Whether this host has no part in the job except its controller, which the other hosts still need."""

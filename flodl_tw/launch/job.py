@@ -136,6 +136,7 @@ class Job:
         controller.registration.record_outcome(outcome, is_interrupted=bool(controller.stop_status))
         stuck_ranks_failure = controller.stuck_ranks_failure
 
+        await self._complete_report()
         await controller.wait_for_result()
         failure = controller.failure
         server = controller.server
@@ -160,6 +161,9 @@ class Job:
         if server is not None and server.notify_command is not None:
             await server.notify_command.close()
         return status
+
+    async def _complete_report(self) -> None:
+        """Add what only a launcher with ranks of its own can know."""
 
     def _send_result(self, server: ControllerServer, status: int) -> None:
         """Send the last notification, or leave it to ``flodl-tw batch``, which knows whether the job is requeued."""

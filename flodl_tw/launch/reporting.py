@@ -17,6 +17,7 @@ from twisted.internet.defer import Deferred
 from flodl_tw.agent.console import Console
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers.log_directory import LogDirectory, claim_log_directory
+from flodl_tw.core.environ import inheritable_environ
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.status.report import Report
 from flodl_tw.core.status.report_text import format_report
@@ -47,6 +48,18 @@ class JobReporter:
         if server is None:
             write = self.registration.record_endpoint(self.settings.controller, self.settings.run_id)
             self._recording = self._run_blocking(write)
+
+    async def add_versions(self, server: ControllerServer) -> None:
+        """Report this host's versions if the ranks have exited before the controller could ask for theirs."""
+        builder = server.controller.reporter
+        if not builder.report.rounds or builder.report.python_version:
+            return
+        # Imported here to keep it out of the startup time.
+        from flodl_tw.agent.checks.software import describe_software
+
+        with suppress(OSError, defer.TimeoutError):
+            describe = partial(describe_software, self.settings.program, inheritable_environ(os.environ))
+            builder.record_software(await self._run_blocking(describe))
 
     async def finish(self, server: ControllerServer | None) -> None:
         """Report the result, if this node had the controller. It must have stopped."""

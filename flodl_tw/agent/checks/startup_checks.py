@@ -1,4 +1,4 @@
-"""A host's part in the startup checks: it describes its software, listens for its peers and connects to them.
+"""A host's part in the startup checks: it listens for its peers and connects to them.
 
 During a stall, Gloo's address is tested only if the ranks use Gloo, so that a debugger or another server in a rank is
 not mistaken for it. NCCL can use several interfaces, but only the one that it is predicted to choose first is tested.
@@ -6,7 +6,7 @@ not mistaken for it. NCCL can use several interfaces, but only the one that it i
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from errno import EHOSTUNREACH
@@ -18,7 +18,6 @@ from twisted.internet.defer import gatherResults
 from twisted.internet.protocol import Protocol
 from twisted.python.failure import Failure
 
-from flodl_tw.agent.checks.software import describe_software
 from flodl_tw.agent.evidence.backend_addresses import is_address_in_use, is_gloo_running, predict_gloo, predict_nccl
 from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.core.addresses import classify, is_address
@@ -54,7 +53,6 @@ class StartupResponder:
 
     reactor: IReactor
     monitor: RankMonitor
-    program: Sequence[str]
     environ: Mapping[str, str]
 
     def __post_init__(self) -> None:
@@ -63,11 +61,7 @@ class StartupResponder:
 
     @property
     def handlers(self) -> dict[str, Handler]:
-        return {"software": self._describe_software, "listen": self._listen, "connect": self._connect}
-
-    async def _describe_software(self, request: Request) -> Mapping[str, object]:
-        describe = partial(describe_software, self.program, self.environ)
-        return await defer_to_daemon_thread(self.reactor, "software", describe)
+        return {"listen": self._listen, "connect": self._connect}
 
     async def _listen(self, request: Request) -> Mapping[str, object]:
         """Listen where ``request.backend`` would or, without one, where the waiting ranks do."""

@@ -181,6 +181,9 @@ class Report:
     """The sum over all rounds, including the omitted ones."""
     error: str | None = None
     """The error message of the rank whose failure ended the run, without its location."""
+    python_version: str | None = None
+    torch_version: str | None = None
+    """Both versions are those of the ranks on rank 0's host."""
 
     @property
     def is_stopping(self) -> bool:
@@ -248,6 +251,8 @@ class Report:
                 "repeated_steps", lambda key: RepeatedSteps.from_json(body.get_object(key))
             ),
             error=body.get_optional("error", body.get_str),
+            python_version=body.get_optional("python_version", body.get_str),
+            torch_version=body.get_optional("torch_version", body.get_str),
         )
 
 

@@ -79,6 +79,9 @@ def list_properties(report: Report) -> Iterator[tuple[str, str]]:
         size = f"{format_count(report.world_size, 'rank')} on {format_count(report.host_count, 'host')}"
         names = ", ".join(report.hosts[:MAX_LISTED_HOSTS])
         yield "hosts", f"{size}: {names}" + (", ..." if report.host_count > MAX_LISTED_HOSTS else "")
+    versions = {"Python": report.python_version, "torch": report.torch_version}
+    if known := [f"{name} {version}" for name, version in versions.items() if version]:
+        yield "versions", ", ".join(known)
     if report.rounds and (omitted := report.restarts + 1 - len(report.rounds)):
         yield "omitted", format_count(omitted, "earlier round")
 

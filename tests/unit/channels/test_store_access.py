@@ -42,7 +42,7 @@ class AccessTestCase(InMemoryTestCase):
         return client
 
     def answer(self, agent, is_own):
-        (query,) = agent.messages()
+        (query,) = (message for message in agent.messages() if isinstance(message, ClientQuery))
         agent.send(agent.talk.encode_extension(ClientAnswer(query.id, is_own)))
         self.harness.turn()
         return query
