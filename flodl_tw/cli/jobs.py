@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import socket
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -18,6 +19,7 @@ from flodl_tw.cli.status_text import format_table
 from flodl_tw.cli.terminal import Printer, log_stored
 from flodl_tw.config import command_options as opt
 from flodl_tw.config.reader import OptionReader
+from flodl_tw.core.addresses import format_endpoint
 from flodl_tw.core.errors import TRANSIENT
 from flodl_tw.core.formatting import format_duration
 from flodl_tw.core.sanitize import make_printable
@@ -26,9 +28,11 @@ from flodl_tw.core.status.report_evidence import describe_stop, format_group
 from flodl_tw.core.status.report_text import RESULT_NAMES
 from flodl_tw.core.status.timeline import STALLED, UNKNOWN
 from flodl_tw.storage.job_dir import JobDirectory, JobRecord
+from flodl_tw.storage.liveness import STALE_SECS
 from flodl_tw.storage.report_reader import read_job_report
 
 MAX_NAME_CHARS: Final = 32
+_BATCH_OPTIONS: Final = ("--no-python", "--rdzv-")
 _DIRECTORIES: Final = re.compile(r"(?<![\w:/.-])/(?:[^\s/;]+/)+")
 
 
@@ -50,6 +54,7 @@ class JobSummary:
     step: int | None = None
     stall: str | None = None
     error: str | None = None
+    address: str | None = None
 
 
 def jobs(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
@@ -78,14 +83,14 @@ def summarize_jobs(directory: JobDirectory, warn: Callable[[str], None]) -> Iter
     """Yield the jobs, newest first, and report damaged ones through ``warn``."""
     for job in directory.read_records(warn):
         try:
-            yield _summarize(job, read_job_report(directory, job, warn))
+            yield _summarize(directory, job, read_job_report(directory, job, warn))
         except LookupError as error:
             yield JobSummary(job.job_id, job.aliases, job.hostname, job.started_at, cause=str(error))
         except (OSError, ValueError) as error:
             warn(f"ignoring {directory.path / job.job_id}: {error}")
 
 
-def _summarize(job: JobRecord, report: Report) -> JobSummary:
+def _summarize(directory: JobDirectory, job: JobRecord, report: Report) -> JobSummary:
     # The report of a running job is saved only periodically.
     elapsed = round(time.time() - report.began_at, 3) if report.result == RUNNING else 0
     is_stopping = report.is_stopping and report.result in (RUNNING, UNKNOWN)
@@ -104,7 +109,22 @@ def _summarize(job: JobRecord, report: Report) -> JobSummary:
         step=None if report.steps is None else report.steps.step,
         stall=_find_stall(report),
         error=report.error,
+        address=None if directory.has_ended(job.job_id) else _find_address(job, report),
     )
+
+
+def _find_address(job: JobRecord, report: Report) -> str | None:
+    """Return the ``HOST:PORT`` at which this machine reaches a live job's controller."""
+    is_recent = time.time() - report.began_at - report.secs < STALE_SECS
+    is_unfinished = report.result == UNKNOWN or report.is_stopping
+    if report.result != RUNNING and not (is_unfinished and is_recent):
+        return None
+
+    if job.remote_hosts:
+        return format_endpoint(job.remote_hosts[0], job.port)
+    # Another machine's loopback address would lead to whatever has that port on this one.
+    is_local = report.result == RUNNING or job.hostname == socket.gethostname()
+    return format_endpoint(job.local_address, job.port) if is_local else None
 
 
 def _describe_cause(report: Report) -> str | None:
@@ -144,13 +164,22 @@ def _find_stall(report: Report) -> str | None:
 
 
 def format_jobs(found: Sequence[JobSummary], max_columns: int | None) -> Iterator[str]:
-    commands = [(job.script, job.command) for job in found]
+    commands = [(job.script, _omit_batch_options(job)) for job in found]
     labels = zip(label_commands(commands, is_complete=max_columns is None), label_differences(commands), strict=True)
     rows = list(map(_format_row, found, labels))
     if all(job.step is None for job in found):
         for row in rows:
             del row["STEP"]
     return format_table(fit_table(rows, max_columns), [job.result for job in found])
+
+
+def _omit_batch_options(job: JobSummary) -> tuple[str, ...]:
+    """Return the command without the options that ``batch`` chooses, some of which differ in every job."""
+    slurm_ids = {alias.partition(".")[0] for alias in job.aliases if "." in alias}
+    if "--" not in job.command or not any(f"--rdzv-id={name}" in job.command for name in slurm_ids):
+        return job.command
+    end = job.command.index("--")
+    return (*(word for word in job.command[:end] if not word.startswith(_BATCH_OPTIONS)), *job.command[end + 1 :])
 
 
 def _format_row(job: JobSummary, label: Cell) -> dict[str, Cell]:

@@ -79,6 +79,13 @@ class JobListTests(StoredJobTestCase):
         self.assertIn("  train.py --lr 0.1  ", self.cli("jobs")[1])
         self.assertEqual(self.list_jobs()[0]["command"], command)
 
+    def test_options_that_batch_chooses_do_not_tell_jobs_apart(self):
+        for job_id, name in ((A, "7"), (B, "8")):
+            options = ["--no-python", f"--rdzv-endpoint=node1:2000{name}", f"--rdzv-id={name}"]
+            command = ["flodl-tw", "launch", *options, "--", "python", "train.py", "--lr", "0.1"]
+            self.add(job_id, "done", aliases=(name, f"{name}.0"), script="train.py", command=command)
+        self.assertEqual(self.cli("jobs")[1].count("  train.py --lr 0.1  "), 2)
+
     def test_cause_has_the_exception_without_its_frame(self):
         lines = ("rank 0 raised an exception", "a.py:1 in f", "  called from   b.py:2 in g", "ValueError: bad")
         self.add(A, "failed", reason="long", reason_lines=lines, rounds=[RoundReport(2, 0, stack=lines[1:2])])
