@@ -114,7 +114,10 @@ class NotifyCommand:
         text = "".join(f"{format_plain_line(line)}\n" for line in (notification.heading, *notification.lines))
         stdin = text.encode("utf-8", "backslashreplace")
         try:
-            code = await run_shell_command(self.reactor, self._guardian, command, environ, TIMEOUT_SECS, stdin=stdin)
+            # Some versions of mail exit before the sendmail that they start has read the message.
+            code = await run_shell_command(
+                self.reactor, self._guardian, command, environ, TIMEOUT_SECS, stdin=stdin, awaits_children=True
+            )
         except OSError as error:
             self._warn_once(f"cannot start: {describe_spawn_error(error)}")
             return

@@ -30,7 +30,8 @@ DRAIN_SECS: Final = 1.0
 class GuardedProcess(ProcessProtocol):
     """A child in its own session, which the guardian terminates if its parent dies.
 
-    The constructor starts the process, and raises OSError if it cannot.
+    The constructor starts the process, and raises OSError if it cannot. The rest of the session is killed when the
+    process exits or, with ``keeps_children``, only by ``terminate``.
     """
 
     def __init__(
@@ -41,6 +42,8 @@ class GuardedProcess(ProcessProtocol):
         environ: Mapping[str, str],
         on_line: Callable[[str], None],
         stdin: int | bytes | None = None,
+        *,
+        keeps_children: bool = False,
     ) -> None:
         self.exit_code: int | None = None
         """The exit status, or -N for signal N; None while the process runs."""
@@ -51,6 +54,7 @@ class GuardedProcess(ProcessProtocol):
         self._clock = clock
         self._guardian = guardian
         self._on_line = on_line
+        self._keeps_children = keeps_children
         self._buffers = {STDOUT: LinePrefixer(b""), STDERR: LinePrefixer(b"")}
         self._stderr_tail = b""
         self._timers: list[PendingCall] = []
@@ -60,6 +64,9 @@ class GuardedProcess(ProcessProtocol):
 
     def terminate(self, delay: float = 0) -> None:
         """Send SIGTERM after ``delay`` seconds and then SIGKILL, unless the process exits first."""
+        if self._keeps_children and self.exit_code is not None:
+            self._end_session()
+        self._keeps_children = False
         if self.exit_code is None:
             self._timers.append(after(self._clock, delay, self._signal, SIGTERM))
             self._timers.append(after(self._clock, delay + KILL_SECS, self._signal, SIGKILL))
@@ -78,8 +85,8 @@ class GuardedProcess(ProcessProtocol):
     def processExited(self, reason: Failure) -> None:
         self.exit_code = get_exit_code(reason)
         self._guardian.mark_reaped(self.pid)
-        self._guardian.sessions.signal(SIGKILL, [self.pid])
-        self._guardian.forget(self.pid)
+        if not self._keeps_children:
+            self._end_session()
         self._timers.append(after(self._clock, DRAIN_SECS, self._process.loseConnection))
 
     def processEnded(self, reason: Failure) -> None:
@@ -88,6 +95,10 @@ class GuardedProcess(ProcessProtocol):
         for buffer in self._buffers.values():
             self._emit(buffer.finish())
         self.ended.fire(None)
+
+    def _end_session(self) -> None:
+        self._guardian.sessions.signal(SIGKILL, [self.pid])
+        self._guardian.forget(self.pid)
 
     def _signal(self, number: int) -> None:
         if self.exit_code is None:

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
 
 from flodl_tw.agent.workers.guarded_process import GuardedProcess
 from flodl_tw.agent.workers.spawn import Guardian
 
+POLL_SECS: Final = 0.1
 _VARIABLE: Final = "FLODL_INTERNAL_SHELL_COMMAND"
 _SHELL: Final = ("/bin/sh", "-c", f'eval "unset {_VARIABLE}; ${_VARIABLE}"')
 """The command may contain a secret, and every user of the machine can read a process's arguments."""
@@ -23,15 +26,25 @@ async def run_shell_command(
     timeout: float,
     on_line: Callable[[str], None] = lambda line: None,
     stdin: bytes | None = None,
+    *,
+    awaits_children: bool = False,
 ) -> int | None:
     """Return the exit code, or None after the timeout. Raise OSError if the shell cannot start.
 
-    The command's whole session is killed when it exits, when it times out, and when the caller cancels.
+    The command's whole session is killed when it ends, when it times out, and when the caller cancels. With
+    ``awaits_children``, it ends only with its last process.
     """
-    process = GuardedProcess(clock, guardian, _SHELL, {**environ, _VARIABLE: command}, on_line, stdin)
+    environ = {**environ, _VARIABLE: command}
+    process = GuardedProcess(clock, guardian, _SHELL, environ, on_line, stdin, keeps_children=awaits_children)
+
+    async def wait() -> int | None:
+        await process.ended.wait()
+        while awaits_children and guardian.sessions.poll_remaining([process.pid]):
+            await deferLater(clock, POLL_SECS)
+        return process.exit_code
+
     try:
         # Do not wait for the exit after a timeout: a process that is stuck in a driver survives SIGKILL.
-        await process.ended.wait().addTimeout(timeout, clock, lambda result, secs: None)
+        return await Deferred.fromCoroutine(wait()).addTimeout(timeout, clock, lambda result, secs: None)
     finally:
         process.terminate()
-    return process.exit_code

@@ -109,6 +109,12 @@ class LaunchTests(NotifyTestCase):
         self.assertEqual(job.lines("--notify"), [])
         self.wait_for_exits((shell, child))
 
+    def test_delivery_in_the_background_is_awaited(self):
+        command = "{ while kill -0 $$; do sleep 0.05; done; sleep 0.2; touch delivered; } &"
+        job = self.start_job("run", "-n1", f"--notify={command}", "--", "true")
+        self.assertEqual((job.wait(), job.lines("--notify")), (0, []))
+        self.assertTrue((self.home / "delivered").exists())
+
     def test_command_gets_no_token_and_no_socket(self):
         command = "env >environ; ls -l /proc/$$/fd >descriptors"
         job = self.start_job("launch", "--standalone", f"--notify={command}", "--no-python", "true", **ENVIRON)

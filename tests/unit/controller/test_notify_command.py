@@ -19,7 +19,7 @@ class NotifyCommandTests(SynchronousTestCase):
         self.command = NotifyCommand(self.clock, "true", {}, None, self.warnings.append)
         self.patch(notify_command, "run_shell_command", self.run_shell)
 
-    async def run_shell(self, clock, guardian, command, environ, timeout, stdin):
+    async def run_shell(self, clock, guardian, command, environ, timeout, stdin, awaits_children):
         self.started.append(stdin.decode().split()[-1])
         self.exit = Deferred()
         return await self.exit.addTimeout(timeout, clock, lambda result, secs: None)
