@@ -270,6 +270,11 @@ class OptionTests(unittest.TestCase):
         self.assertEqual((run.rounds.rank_multiple, run.rounds.max_restarts, run.window.cap_secs), (2, 3, 9))
         self.assertEqual(self.options[STOP_GRACE], 7)
 
+    def test_node_list_is_shown_only_if_the_step_has_all_nodes(self) -> None:
+        for line, node_list in (("", SRUN["SLURM_STEP_NODELIST"]), ("--nnodes 8 --rdzv-endpoint head:1", "")):
+            job = self.read(line, **SRUN)
+            self.assertEqual(build_launch_settings(self.options, job, None).run.node_list, node_list)
+
     def test_exit_barrier_timeout_is_ignored_with_a_warning(self) -> None:
         warning = "{} has no effect. The controller waits for the last node without a time limit."
         for line in ("--exit-barrier-timeout 900", "--exit_barrier_timeout=0.5", "--exit 9"):

@@ -59,6 +59,7 @@ class HostfilePlanTests(PlanTestCase):
         plan = self.plan()
         self.assertEqual((plan.nnodes, plan.controller.run.rounds.spare_ranks), ((3, 3), 0))
         self.assertEqual([plan.can_form(plan.hosts[:count]) for count in (2, 3)], [False, True])
+        self.assertEqual(plan.controller.run.listed_hosts, ("a", "b", "c"))
 
     def test_notify_command_stays_with_the_controller(self):
         for options, environ in (("--notify=T0hook", {}), ("", {"FLODL_TW_NOTIFY": "T0hook"})):
