@@ -8,6 +8,7 @@ from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.cause_lines import list_stall_lines
 from flodl_tw.core.status.report import Report
 from flodl_tw.core.status.report_text import format_report
+from flodl_tw.core.wire.rank_errors import RankError
 from tests.support.displays import DisplayTestCase, hang_twice
 from tests.unit.core.run.reporting import ReportingWorld
 
@@ -50,6 +51,23 @@ class CauseTests(DisplayTestCase):
         self.assertGreater(len(others), 2)
         for line in others:
             self.assertRegex(line, r"^line \d+ has token=(?!hunter2)(?!.*line )")
+
+    def test_break_in_a_changed_message_loses_no_character(self):
+        self.assertEqual(RankError("E", "ab c", line_breaks=(1, 2, 9)).list_message_lines(), ["E: ab", "c"])
+
+    def test_last_message_of_a_crashed_child_is_shown_once(self):
+        world = ReportingWorld().train()
+        error = RankError("RuntimeError", "a worker was aborted", child_message="LLVM ERROR: no thread")
+        host = world.hosts[0]
+        host.send(host.talk.encode_error_report(0, error) + host.talk.encode_exit(0, 1))
+        world.harness.clock.pump([0, 5, 5])
+        self.assertIn("(last message before the crash: LLVM ERROR: no thread)", world.fetch()["failure"])
+        for text in self.list_displays(world):
+            self.assertEqual(text.count("last message before the crash: LLVM ERROR: no thread"), 1, text)
+
+    def test_report_has_the_known_versions(self):
+        for torch, text in ((None, "Python 3.15.1"), ("2.16.0", "Python 3.15.1, torch 2.16.0")):
+            self.assertIn(f"  versions {text}", format_report(Report(python_version="3.15.1", torch_version=torch)))
 
     def test_no_stall_has_no_lines(self):
         self.assertEqual(list_stall_lines(ReportingWorld().train().run.hangs.describe_stall(), []), [])
