@@ -31,7 +31,7 @@ class GuardedProcess(ProcessProtocol):
     """A child in its own session, which the guardian terminates if its parent dies.
 
     The constructor starts the process, and raises OSError if it cannot. The rest of the session is killed when the
-    process exits or, with ``keeps_children``, only by ``terminate``.
+    process exits or, with ``keeps_children``, only by ``kill``.
     """
 
     def __init__(
@@ -64,12 +64,14 @@ class GuardedProcess(ProcessProtocol):
 
     def terminate(self, delay: float = 0) -> None:
         """Send SIGTERM after ``delay`` seconds and then SIGKILL, unless the process exits first."""
-        if self._keeps_children and self.exit_code is not None:
-            self._end_session()
-        self._keeps_children = False
         if self.exit_code is None:
             self._timers.append(after(self._clock, delay, self._signal, SIGTERM))
             self._timers.append(after(self._clock, delay + KILL_SECS, self._signal, SIGKILL))
+
+    def kill(self) -> None:
+        """Send SIGKILL to the whole session now."""
+        self._guardian.sessions.signal(SIGKILL, [self.pid])
+        self._guardian.forget(self.pid)
 
     def describe_exit(self) -> str:
         """Return the exit status and the last error line."""
@@ -86,7 +88,7 @@ class GuardedProcess(ProcessProtocol):
         self.exit_code = get_exit_code(reason)
         self._guardian.mark_reaped(self.pid)
         if not self._keeps_children:
-            self._end_session()
+            self.kill()
         self._timers.append(after(self._clock, DRAIN_SECS, self._process.loseConnection))
 
     def processEnded(self, reason: Failure) -> None:
@@ -95,10 +97,6 @@ class GuardedProcess(ProcessProtocol):
         for buffer in self._buffers.values():
             self._emit(buffer.finish())
         self.ended.fire(None)
-
-    def _end_session(self) -> None:
-        self._guardian.sessions.signal(SIGKILL, [self.pid])
-        self._guardian.forget(self.pid)
 
     def _signal(self, number: int) -> None:
         if self.exit_code is None:

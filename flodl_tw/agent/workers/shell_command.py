@@ -47,4 +47,8 @@ async def run_shell_command(
         # Do not wait for the exit after a timeout: a process that is stuck in a driver survives SIGKILL.
         return await Deferred.fromCoroutine(wait()).addTimeout(timeout, clock, lambda result, secs: None)
     finally:
-        process.terminate()
+        # After the last notification, this process exits before a timer could escalate to SIGKILL.
+        if awaits_children:
+            process.kill()
+        else:
+            process.terminate()

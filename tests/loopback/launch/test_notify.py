@@ -5,7 +5,7 @@ import os
 import signal
 import sysconfig
 
-from tests.loopback.agents import BASE, SH
+from tests.loopback.agents import BASE, SH, children_of
 from tests.loopback.process import until
 from tests.support.failover import ENVIRON, RANK, FailoverTestCase
 from tests.support.fake_ssh import SSH
@@ -90,12 +90,13 @@ class LaunchTests(NotifyTestCase):
             self.assertIn(f"received {number.name}", self.read_notices()[-1][2])
 
     def test_command_has_its_own_session_and_repeated_ctrl_c_ends_it(self):
-        job = self.start_job("run", "-n1", "--notify=sleep 600 & echo $$ $! >pids; wait", "--", *SLEEP)
+        job = self.start_job("run", "-n1", "--notify=trap '' TERM; sleep 600 & echo $$ $! >pids; wait", "--", *SLEEP)
         job.wait_for_output(b"ready")
         job.send_signal(signal.SIGINT)
         shell, child = map(int, self.wait_for_file(self.home / "pids").split())
         self.kill_on_cleanup(shell, child)
         self.assertEqual(os.getsid(child), shell)
+        guardians = children_of(job.pid)
 
         def interrupt():
             job.send_signal(signal.SIGINT)
@@ -107,7 +108,8 @@ class LaunchTests(NotifyTestCase):
         # A SIGINT soon after the first is taken for a wrapper's repeat.
         until(interrupt, "the exit")
         self.assertEqual(job.lines("--notify"), [])
-        self.wait_for_exits((shell, child))
+        self.wait_for_exits((shell, child, *guardians))
+        self.assertEqual(job.lines("left running"), [])
 
     def test_delivery_in_the_background_is_awaited(self):
         command = "{ while kill -0 $$; do sleep 0.05; done; sleep 0.2; touch delivered; } &"

@@ -61,7 +61,7 @@ class RecipeTests(AgentTestCase):
         mailbox = (self.home / "mailbox").read_text(encoding="utf-8")
         self.assertEqual(
             [line for line in mailbox.splitlines() if not line.startswith("flodl-tw: ")],
-            [f"-s|flodl-tw job {job['job_id']}: {event}|you@example.org" for event in ("restart", "end")],
+            [f"-s|flodl-tw: {event} {job['job_id']}|you@example.org" for event in ("restart", "end")],
         )
         self.assertIn(ERROR, mailbox)
 
