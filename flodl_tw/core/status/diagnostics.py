@@ -325,7 +325,7 @@ def _check_silent_hosts(run: RunView) -> Iterator[Diagnostic]:
 
 
 def _check_final_failure(run: RunView) -> Iterator[Diagnostic]:
-    if run["phase"] != "failed" or run["next_run"]:
+    if run["phase"] != "failed" or run["next_run"] or is_stopping(run):
         return
 
     if run["job_id"]:

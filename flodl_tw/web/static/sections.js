@@ -14,11 +14,18 @@ export function showHeadline(run, age) {
 
 /** Show the result of the run that preceded this one on the same controller. */
 export function showLastRun(run) {
-  updateSection("previous", run.last_run, (last) => {
+  const last = run.last_run;
+  // While the window is open, a diagnostic has the cause of the run that has just ended.
+  const isExplained = run.window.open && run.previous.at(-1)?.run_id === last?.run_id;
+  updateSection("previous", [last, isExplained], () => {
     if (!last) return [];
-    const title = create("span", { className: `key ${last.result}` }, `Previous run ${last.run_id}: ${nameStatus(run, last.result)}`);
-    if (!last.lines.length) return [title];
-    return [create("details", { key: last.run_id }, create("summary", {}, title), create("div", { className: "lines" }, ...createLines(last.lines)))];
+    const [headline, ...details] = isExplained ? [] : last.lines;
+    const result = nameStatus(run, last.result);
+    // The cause of an abort begins with that word.
+    const text = headline && last.result === "aborted" ? headline : [result, headline].filter(Boolean).join(": ");
+    const title = create("span", { className: `key ${last.result}` }, `Previous run ${last.run_id} ${text}`);
+    if (!details.length) return [title];
+    return [create("details", { key: last.run_id }, create("summary", {}, title), create("div", { className: "lines" }, ...createLines(details)))];
   });
 }
 

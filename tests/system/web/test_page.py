@@ -252,7 +252,7 @@ class BrowserTests(PageTestCase):
 
         host = self.join_host(controller.port, "gpu-a")
         self.wait_for_text("Training", "h1")
-        self.assertRegex(self.text("#previous"), r"Previous run \w+: failed")
+        self.assertRegex(self.text("#previous"), r"Previous run \w+ failed: rank 0 on gpu-a exited with code 3")
         self.click("#abort")
         host.exit_all(0)
         host.close()

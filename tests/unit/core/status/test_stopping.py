@@ -81,6 +81,7 @@ class StoppingTests(WriterTestCase):
         self.world.run.abort("enough", "here")
         self.advance(20)
         self.assertIn("the job is stopping", self.world.fetch()["details"][-1])
+        self.assertEqual(self.world.fetch()["troubles"], [])
         self.assertIn("the job was stopping", self.format_stored())
         self.assertEqual({member["status"] for member in self.world.fetch()["members"]}, {"stopping"})
         self.assertEqual(self.list_shown_ranks(), [[0], [1], [2]])
