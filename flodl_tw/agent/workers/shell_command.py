@@ -11,6 +11,7 @@ from twisted.internet.task import deferLater
 
 from flodl_tw.agent.workers.guarded_process import GuardedProcess
 from flodl_tw.agent.workers.spawn import Guardian
+from flodl_tw.core.redaction import register_secrets
 
 POLL_SECS: Final = 0.1
 _VARIABLE: Final = "FLODL_INTERNAL_SHELL_COMMAND"
@@ -34,6 +35,7 @@ async def run_shell_command(
     The command's whole session is killed when it ends, when it times out, and when the caller cancels. With
     ``awaits_children``, it ends only with its last process.
     """
+    register_secrets(environ, (command,))
     environ = {**environ, _VARIABLE: command}
     process = GuardedProcess(clock, guardian, _SHELL, environ, on_line, stdin, keeps_children=awaits_children)
 

@@ -43,6 +43,13 @@ class HealthCheckTests(AgentTestCase):
             self.assertRegex(text, r"health check.*code 3 \(Xid 79\)")
             self.assertIn("/dev/shm", text)
 
+    def test_secret_of_a_command_in_the_variable_is_hidden_in_its_output(self) -> None:
+        check = "say() { echo cannot use $2; exit 1; }; say --password hunter2secret"
+        job = self.command("launch", "--standalone", "--no-python", "true", environ={"FLODL_TW_HEALTH_CHECK": check})
+        self.assertNotEqual(job.wait(), 0)
+        self.assertIn("cannot use (not shown)", job.err)
+        self.assertNotIn("hunter2secret", job.err)
+
     def test_spare_that_has_become_unhealthy_makes_way_for_the_next(self) -> None:
         controller = self.start("--target-ranks=1", "--spare-ranks=2", "--max-restarts=1")
         broken = self.create_temp_dir() / "broken"
