@@ -25,10 +25,10 @@ _DUMP_LINES: Final = (
     # Two processes that crash together can split each other's first line.
     rf"^(Fatal Python error: )*{_SIGNAL}?$",
     r"\(most recent call first\):",
-    r", line [0-9?]+ in ",
+    r'^  File .*", line [0-9?]+ in ',
     r"^  (<.*>|Garbage-collecting|\.\.\.)$",
     r"  Binary file ",
-    r"Extension modules: |\(total: [0-9]+\)$",
+    r"^Extension modules: ",
 )
 """The kinds of lines that faulthandler prints after a crash."""
 _DUMP_LINE: Final = re.compile("|".join(_DUMP_LINES))

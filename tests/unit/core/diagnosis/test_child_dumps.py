@@ -54,6 +54,12 @@ class ChildDumpTests(TestCase):
         error = explain_crashed_subprocess(POOL, keep_tail(b"LLVM ERROR: no thread\n" + DUMP), len(DUMP))
         self.assertEqual(error.child_message, "LLVM ERROR: no thread")
 
+    def test_later_error_that_resembles_a_dump_is_kept(self):
+        for message in ("error: bad value, line 12 in config.yaml", "3 shards could not be decoded (total: 128)"):
+            self.assertEqual(
+                parse_stderr_tail(keep_tail(b"loading\n" + DUMP + f"{message}\n".encode())).message, message
+            )
+
     def test_old_crash_is_only_a_remark(self):
         error = explain_crashed_subprocess(POOL, keep_tail(DUMP + b"step 9\n"), len(b"step 9\n"))
         self.assertEqual((error.message, error.line), (f"terminated {REMARK}", POOL.line))
