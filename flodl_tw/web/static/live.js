@@ -28,7 +28,7 @@ export function follow({ show, onEvent, onConnection, onFinal }) {
   let isStreaming = false;
   let finalAt = -1;
   let aborter = null;
-  const share = new StreamShare({ onLost: () => aborter?.abort(), onFinal: showFinal });
+  const share = new StreamShare({ isNeeded: () => isReachable, onLost: () => aborter?.abort(), onFinal: showFinal });
 
   function isPaused() {
     return document.hidden && !share.isHeld;
@@ -56,7 +56,10 @@ export function follow({ show, onEvent, onConnection, onFinal }) {
     const started = performance.now();
     const run = response?.ok ? await response.json().catch(() => null) : null;
     // A proxy responds with an error or a login page when it cannot reach the controller.
+    const wasReachable = isReachable;
     isReachable = Boolean(run) || response?.status === 304;
+    if (wasReachable && !isReachable) share.release();
+    else if (isReachable && !wasReachable) share.claim();
     isRefused = response?.status === 403;
     reportConnection();
     if (!run || requestedAt <= finalAt) return 0;

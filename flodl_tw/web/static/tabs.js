@@ -8,9 +8,14 @@ export class StreamShare {
   #id = Math.random();
   #claimedAt = 0;
   #newerTabs = new Set();
+  #isNeeded;
 
-  /** `onLost` is called when other tabs take the share, and `onFinal` with a final document that another tab received. */
-  constructor({ onLost, onFinal }) {
+  /**
+   * `isNeeded` returns whether the tab has a controller to follow. `onLost` is called when other tabs take the share,
+   * and `onFinal` with a final document that another tab received.
+   */
+  constructor({ isNeeded, onLost, onFinal }) {
+    this.#isNeeded = isNeeded;
     this.#channel.onmessage = ({ data: { id, claimedAt, isClosed, final, page } }) => {
       const wasHeld = this.isHeld;
       if (isClosed) this.#newerTabs.delete(id);
@@ -19,24 +24,30 @@ export class StreamShare {
       if (wasHeld && !this.isHeld) onLost();
 
       // Behind a proxy, the dashboards of several jobs share an origin.
-      if (final && page === location.href && !this.isHeld) onFinal(final);
+      if (final && page === location.pathname && !this.isHeld) onFinal(final);
     };
 
-    document.addEventListener("visibilitychange", () => document.hidden || this.#claim());
-    addEventListener("focus", () => this.#claim());
-    addEventListener("pagehide", () => this.#channel.postMessage({ id: this.#id, isClosed: true }));
-    this.#claim();
+    document.addEventListener("visibilitychange", () => document.hidden || this.claim());
+    addEventListener("focus", () => this.claim());
+    addEventListener("pagehide", () => this.release());
+    this.claim();
   }
 
   get isHeld() {
     return this.#newerTabs.size < MAX_STREAMS;
   }
 
-  relayFinal(final) {
-    this.#channel.postMessage({ final, page: location.href });
+  /** Let an older tab have this one's share. */
+  release() {
+    this.#channel.postMessage({ id: this.#id, isClosed: true });
   }
 
-  #claim() {
+  relayFinal(final) {
+    this.#channel.postMessage({ final, page: location.pathname });
+  }
+
+  claim() {
+    if (!this.#isNeeded()) return;
     this.#claimedAt = Date.now() + this.#id;
     this.#newerTabs.clear();
     this.#channel.postMessage({ id: this.#id, claimedAt: this.#claimedAt });

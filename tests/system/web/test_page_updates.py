@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 
+from flodl_tw.core.tokens import find_view_key
 from tests.loopback.agents import SH
 from tests.loopback.process import LOOPBACK, Client, until
 from tests.support.failover import ENVIRON, FailoverTestCase
@@ -157,12 +158,13 @@ class TabTests(UpdateTestCase):
         job = self.launch_job("--no-python", *SH, "echo up; exec sleep 600")
         first = driver.current_window_handle
         self.addCleanup(driver.switch_to.window, first)
+        view_key = find_view_key(job.wait_for_log("dashboard: ").strip())
         tabs = []
         try:
             for _ in range(6):
                 driver.switch_to.new_window("tab")
                 tabs.append(driver.current_window_handle)
-                self.show(self.address)
+                self.show(self.address, view_key)
             job.send_signal(signal.SIGTERM)
             self.wait_for_text("final state", "#live")
             for tab in (first, *tabs):
