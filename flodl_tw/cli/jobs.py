@@ -25,7 +25,7 @@ from flodl_tw.core.formatting import format_duration
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.status.report import CUT_OFF, DONE, RUNNING, STOPPING, Report
 from flodl_tw.core.status.report_evidence import describe_stop, format_group
-from flodl_tw.core.status.report_text import RESULT_NAMES
+from flodl_tw.core.status.report_text import RESULT_NAMES, join_cause_lines
 from flodl_tw.core.status.timeline import STALLED, UNKNOWN
 from flodl_tw.storage.job_dir import JobDirectory, JobRecord
 from flodl_tw.storage.liveness import STALE_SECS
@@ -147,7 +147,7 @@ def _join_reason_lines(report: Report) -> str | None:
     """Return the reason in one line, without the stack frames that would push its exception out of sight."""
     frames = {frame for entry in report.rounds for frame in entry.stack}
     lines = [line for line in report.reason_lines if line not in frames and not line.startswith(" ")]
-    return "; ".join(lines) or report.reason
+    return join_cause_lines(lines, report.error) or report.reason
 
 
 def _find_stall(report: Report) -> str | None:

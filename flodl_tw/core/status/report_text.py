@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from flodl_tw.core.diagnosis.failure import FailureKind
@@ -57,11 +57,22 @@ def format_totals(report: Report) -> dict[str, str]:
     }
 
 
+def join_cause_lines(lines: Iterable[str], error: str | None) -> str:
+    """Return a cause in one line. A space joins the lines of its ``error``, and a semicolon joins the others."""
+    parts: list[str] = []
+    for line in lines:
+        if parts and f"{parts[-1]} {line}" in (error or ""):
+            parts[-1] += f" {line}"
+        else:
+            parts.append(line)
+    return "; ".join(parts)
+
+
 def _format_reason(report: Report, reason: str) -> str:
     """Return the reason, shortened if a round gives it in full."""
     is_repeated = any(entry.cause == reason for entry in report.rounds)
     if report.result == FAILED and report.reason_lines:
-        return report.reason_lines[0] if is_repeated else "; ".join(report.reason_lines)
+        return report.reason_lines[0] if is_repeated else join_cause_lines(report.reason_lines, report.error)
     return truncate(reason, MAX_BRIEF_CHARS) if is_repeated else reason
 
 

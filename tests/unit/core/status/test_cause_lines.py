@@ -7,7 +7,7 @@ from flodl_tw.core.diagnosis.stderr import read_traceback_file
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.cause_lines import list_stall_lines
 from flodl_tw.core.status.report import Report
-from flodl_tw.core.status.report_text import format_report
+from flodl_tw.core.status.report_text import format_report, join_cause_lines
 from flodl_tw.core.wire.rank_errors import RankError
 from tests.support.displays import DisplayTestCase, hang_twice
 from tests.unit.core.run.reporting import ReportingWorld
@@ -40,6 +40,8 @@ class CauseTests(DisplayTestCase):
         run = world.fetch()
         self.assertEqual(run["details"][1:], lines)
         self.assertIn(" ".join(lines), run["failure"])
+        report = self.build_report(world)
+        self.assertIn(f"in step; {' '.join(lines)}", join_cause_lines(report.reason_lines, report.error))
         for text in self.list_displays(world):
             self.assertRegex(text, "\n\\s*".join(lines))
 
