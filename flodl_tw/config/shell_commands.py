@@ -47,7 +47,8 @@ def _take_argument(rest: deque[str], options: Mapping[str, AnyOption]) -> list[s
     if equals:
         return [f"{written}={REDACTED}" if is_hidden else argument]
 
-    if not rest or rest[0].startswith("--") or _is_switch(flag, options):
+    has_attached_value = flag[:2] in options and len(flag) > 2 and not is_hidden
+    if has_attached_value or not rest or rest[0].startswith("--") or _is_switch(flag, options):
         return [argument]
     value = rest.popleft()
     return [argument, REDACTED if is_hidden else value]

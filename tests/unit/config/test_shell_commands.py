@@ -32,6 +32,7 @@ class HideTests(unittest.TestCase):
             "launch --standalone a.py --notify me",
             "launch --no_pyth a --notify me",
             "launch -m a --notify me",
+            "launch -t3 a.py --notify me",
             "launch --health-check-timeout 5 -- a.py --notify me",
             "run -n 2 -- true --notify me",
         ):
