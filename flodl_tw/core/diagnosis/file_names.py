@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import TypeVar
 
-from flodl_tw.core.frames import Origin, StackFrame, find_shared_suffixes, name_file
+from flodl_tw.core.frames import Origin, StackFrame, find_long_names, name_file
 from flodl_tw.core.wire.extensions import RankLocation
 
 Place = TypeVar("Place", StackFrame, Origin)
@@ -20,11 +20,11 @@ Place = TypeVar("Place", StackFrame, Origin)
 def unify_file_names(locations: Mapping[int, RankLocation]) -> Mapping[int, RankLocation]:
     """Return the locations, with directories for the files whose names collide."""
     file_lists = {location.files for location in locations.values()}
-    shared = _find_collisions(file_lists)
-    if not shared:
+    long_names = _find_collisions(file_lists)
+    if not long_names:
         return locations
 
-    names = {files: _map_names(files, shared) for files in file_lists}
+    names = {files: _map_names(files, long_names) for files in file_lists}
     return {rank: _rename(location, names[location.files]) for rank, location in locations.items()}
 
 
@@ -33,13 +33,13 @@ def _find_collisions(file_lists: Iterable[tuple[str, ...]]) -> set[str]:
     programs = defaultdict[str, set[str]](set)
     for files in filter(None, file_lists):
         programs[files[0]].update(files)
-    return {suffix for files in programs.values() for suffix in find_shared_suffixes(files)}
+    return {name for files in programs.values() for name in find_long_names(files)}
 
 
-def _map_names(files: tuple[str, ...], shared: set[str]) -> dict[str, str]:
+def _map_names(files: tuple[str, ...], long_names: set[str]) -> dict[str, str]:
     """Return the new name for each name that the agent has chosen."""
-    shared_in_rank = find_shared_suffixes(files)
-    return {name_file(file, shared_in_rank): name_file(file, shared) for file in files}
+    names_in_rank = find_long_names(files)
+    return {name_file(file, names_in_rank): name_file(file, long_names) for file in files}
 
 
 def _rename(location: RankLocation, names: Mapping[str, str]) -> RankLocation:

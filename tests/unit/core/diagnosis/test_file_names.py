@@ -64,6 +64,15 @@ class StallTests(InMemoryTestCase):
         stacks = [make_stack(*(each._replace(file=f"/{host}{each.file}") for each in (SCRIPT, SYNC))) for host in "abc"]
         self.assertEqual(self.describe(*stacks)[0], "ranks 0-2 wait at util.py:9 in sync: dist.barrier()")
 
+    def test_name_never_includes_the_directory_of_a_hosts_copy(self):
+        stacks = [
+            make_stack(SCRIPT._replace(file=f"/{host}/train.py"), SAVE._replace(file=f"/{host}/olmo/train.py"))
+            for host in "abc"
+        ]
+        lines = self.describe(*stacks)
+        self.assertEqual(lines[0], "ranks 0-2 wait at olmo/train.py:30 in save: sync()")
+        self.assertNotRegex("\n".join(lines), "[abc]/train.py")
+
     def test_awaited_thread_and_handled_exception_count_too(self):
         origin = Origin("OSError", "train.py", 2)
         stack = make_stack(SCRIPT, awaited="thread", awaited_frames=(FIT,), handled=origin, handled_file="/x/train.py")
