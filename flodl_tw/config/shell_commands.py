@@ -48,7 +48,8 @@ def _take_argument(rest: deque[str], options: Mapping[str, AnyOption]) -> list[s
         return [f"{written}={REDACTED}" if is_hidden else argument]
 
     has_attached_value = flag[:2] in options and len(flag) > 2 and not is_hidden
-    if has_attached_value or not rest or rest[0].startswith("--") or _is_switch(flag, options):
+    lacks_value = not rest or rest[0].startswith("--")
+    if has_attached_value or lacks_value or _is_switch(flag, options):
         return [argument]
     value = rest.popleft()
     return [argument, REDACTED if is_hidden else value]

@@ -1,4 +1,4 @@
-"""What the command of ``--notify`` is told."""
+"""The messages that the command of ``--notify`` receives."""
 
 from __future__ import annotations
 
