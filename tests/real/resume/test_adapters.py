@@ -14,9 +14,9 @@ class AdapterTestCase(ResumeTestCase):
     environment = TRL.directory
     preloaded = (*PRELOADED, "peft")
 
-    def assert_resumes_twice(self, *features, model="lora"):
+    def assert_resumes_twice(self, *features, model="lora", has_option=True):
         case = {"model": model, "features": ["adapter-devices", *features]}
-        result = self.launch("--max-restarts 2", faults=TWO_KILLS, **case)
+        result = self.launch("--max-restarts 2", faults=TWO_KILLS, has_option=has_option, **case)
         self.assertEqual(result.steps, list_steps(1, 7) + list_steps(6, 13) + list_steps(11, 22), result.console)
         self.assertEqual(result.warnings, [])
         self.assertEqual(set((self.directory / "devices").read_text().split()), {"cpu"})
@@ -51,7 +51,7 @@ class AdapterTests(AdapterTestCase):
         self.assert_resumes_twice()
 
     def test_bfloat16_adapter_keeps_its_dtype(self):
-        self.assert_resumes_twice(model="bfloat16-lora")
+        self.assert_resumes_twice("searches", model="bfloat16-lora", has_option=False)
 
     @full_only
     def test_float16_adapter_keeps_its_dtype(self):

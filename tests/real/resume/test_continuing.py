@@ -46,11 +46,17 @@ class ContinuingTests(OwnChoiceTestCase):
         result = self.assert_exact(6, 11, arguments=PLATEAU | {"save_steps": 5})
         self.assertEqual(result.evaluations, [5, 5, 10, 10, 14])
 
-    def test_option_repeats_the_order_of_grouped_rows(self):
-        case = {"features": ["grouped"], "has_option": True, "ranks": 2}
-        reference = self.launch(directory=self.create_temp_dir(), **case)
-        result = self.restart(4, 7, **case)
+    def test_grouped_rows_keep_the_order_that_they_have_without_flodl_tw(self):
+        # The checkpoints are within the first two epochs, and at the end of the third.
+        arguments = {"max_steps": 17, "eval_strategy": "steps", "eval_steps": 3}
+        case = {"features": ["grouped"], "ranks": 2, "arguments": arguments}
+        reference = self.launch("--no-probe", directory=self.create_temp_dir(), **case)
+        result = self.restart(4, 7, 10, 16, **case)
         self.assertEqual((result.status, result.models), (0, reference.models), result.console)
+
+    def test_patience_continues_in_a_new_job(self):
+        self.launch(faults=kill_after(9), **EARLY)
+        self.assert_undisturbed(self.launch(**EARLY), **EARLY)
 
 
 class DataTests(OwnChoiceTestCase):
@@ -60,6 +66,10 @@ class DataTests(OwnChoiceTestCase):
 
     def test_later_epoch_keeps_its_order(self):
         self.assert_exact(7, 13, ranks=2, features=["copies"])
+
+    def test_later_epoch_keeps_its_order_in_a_new_job(self):
+        self.launch(faults=kill_after(7))
+        self.assert_undisturbed(self.launch())
 
     def test_short_last_step_of_an_epoch_repeats_no_row(self):
         # An epoch has 11 batches, in five whole steps and a short one.
@@ -77,11 +87,13 @@ class DataTests(OwnChoiceTestCase):
         for rows in interrupted:
             self.assertEqual(rows[-8:-4], rows[-4:], "a resume must begin with the rows of the interrupted step")
 
-    def test_option_saves_the_end_of_a_resumed_training(self):
+    def test_end_of_a_resumed_training_is_saved(self):
         arguments = {"max_steps": -1, "num_train_epochs": 1, "gradient_accumulation_steps": 2}
-        case = {"rows": 22, "arguments": arguments, "checkpoint": None, "has_option": True}
-        result = self.restart(4, **case)
-        self.assertEqual((result.status, self.list_saved()[-1]), (0, result.steps[-1]), result.console)
+        for choice in ({}, {"checkpoint": None, "has_option": True}):
+            self.start_afresh()
+            case = {"rows": 22, "arguments": arguments, **choice}
+            result = self.restart(4, **case)
+            self.assertEqual((result.status, self.list_saved()[-1]), (0, result.steps[-1]), result.console)
         self.assert_refused("has finished", **case)
 
     def test_stream_resumes_in_its_first_pass_and_at_the_end_of_any(self):

@@ -44,7 +44,7 @@ class ExpertsTests(ResumeTestCase):
 
     def test_best_model_is_loaded_whole(self):
         best = {"load_best_model_at_end": True, "eval_strategy": "steps", "eval_steps": 5, "max_steps": 15}
-        result = self.launch(model="experts", features=["reads-model"], arguments=best)
+        result = self.launch(model="experts", features=["reads-model"], arguments=best, has_option=False)
         state = json.loads((self.directory / "out/checkpoint-15/trainer_state.json").read_text())
         self.assertLess(state["best_global_step"], 15)
         self.assertEqual(result.models, [(self.directory / f"saved-{state['best_global_step']}-0").read_text()])

@@ -52,6 +52,14 @@ class RotationTests(OwnChoiceTestCase):
         self.assertEqual(expected - before, set())
         self.assertEqual((self.list_saved(), len(paths) > 5), ([6], True))
 
+    def test_without_the_option_the_deleting_rank_syncs_first(self):
+        self.launch(features=["traces-disk"], arguments={"max_steps": 6, "save_total_limit": 1})
+        events = (self.directory / "disk").read_text().splitlines()
+        before = set(events[: events.index("remove 0 out/checkpoint-3")])
+
+        expected = {f"sync 0 {path.relative_to(self.directory)}" for path in self.directory.glob("out/checkpoint-6/*")}
+        self.assertEqual((expected - before, len(expected) > 5), (set(), True))
+
 
 class RewindTests(OwnChoiceTestCase):
     # Before 5.2, Trainer rotates with other code.

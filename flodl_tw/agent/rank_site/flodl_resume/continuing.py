@@ -6,6 +6,7 @@ These are the stages, in Trainer's order:
     _read_state    decides whose checkpoint it is, and corrects the place in the data and the order of the rows
     _check         refuses, once the program's callbacks have had their chance to load a state of their own
     _begin_epoch   restores the patience, makes an omitted evaluation, and ends a training that has finished
+    _end_epoch     saves the final checkpoint if Trainer would omit it
 """
 
 from __future__ import annotations
@@ -33,7 +34,6 @@ class Chooser(Enum):
     """Who has chosen the checkpoint."""
 
     PROGRAM = auto()
-    PROGRAM_WITH_OPTION = auto()
     OPTION = auto()
 
 
@@ -68,11 +68,6 @@ class Continuation:
             self._wrap(self._trainer.callback_handler, "on_train_begin", hook)
             yield
 
-    @property
-    def _needs_corrections(self) -> bool:
-        """Whether Trainer has loaded a checkpoint that gets the corrections. Without the option, only its own does."""
-        return self._saved is not None and (self.is_own or self._chooser is not Chooser.PROGRAM)
-
     def _wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
         self._stack.enter_context(wrap_method(owner, name, wrapper))
 
@@ -98,9 +93,10 @@ class Continuation:
         self._saved.log_history = list(state.log_history)
         self._stamp = stamp
         self.is_own = self._chooser is Chooser.OPTION or self._is_from_this_training()
-        if self._needs_corrections:
-            self._wrap(self._trainer.callback_handler, "on_epoch_begin", self._begin_epoch)
-            self._correct_data()
+        self._wrap(self._trainer.callback_handler, "on_epoch_begin", self._begin_epoch)
+        if positions.can_miscount():
+            self._wrap(self._trainer.callback_handler, "on_epoch_end", self._end_epoch)
+        self._correct_data()
 
     def _is_from_this_training(self) -> bool:
         args = self._trainer.args
@@ -124,6 +120,8 @@ class Continuation:
             self._stack.enter_context(empty_pass.watch())
         else:
             ordering.replay_epochs(self._results.get("_get_train_sampler"), int(self._saved.epoch or 0))
+            if self._stamp is not None and self._stamp.generator_state and not self._stamp.ends_pass:
+                self._stamper.grouped_order.repeat(self._stamp.generator_state, self._saved.global_step)
             # Trainer derives its place in the data from this step. _restore_step then undoes the change.
             loader = self._results.get("get_train_dataloader")
             trainer.state.global_step = positions.choose_data_step(trainer, loader, self._saved)
@@ -131,12 +129,12 @@ class Continuation:
     # Around the program's on_train_begin
 
     def _restore_step(self) -> None:
-        if self._needs_corrections and positions.can_miscount():
+        if self._saved is not None and positions.can_miscount():
             self._trainer.state.global_step = self._saved.global_step
             self._trainer._globalstep_last_logged = self._saved.global_step
 
     def _check(self) -> None:
-        if not self._needs_corrections:
+        if self._saved is None:
             return
         self._patience = self._find_patience()
         has_stopped_early = self._patience is not None and self._patience.has_ended_training
@@ -184,7 +182,7 @@ class Continuation:
     def _create_refusal(self, problem: str) -> FatalCannotResumeError:
         return FatalCannotResumeError(f"cannot resume from {self._path}: {problem}")
 
-    # In the resumed epoch
+    # In the epochs
 
     def _begin_epoch(self, on_epoch_begin: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if self._has_begun:
@@ -207,3 +205,12 @@ class Continuation:
         self._wrap(trainer.callback_handler, "on_epoch_end", lambda *args, **kwargs: trainer.control)
         trainer.control.should_training_stop = True
         return trainer.control
+
+    def _end_epoch(self, on_epoch_end: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        trainer = self._trainer
+        is_saved = trainer.state.global_step in (self._saved.global_step, self._stamper.saved_step)
+        is_ending_short = positions.is_ending_short(trainer.state, trainer.control)
+        if is_ending_short and trainer.args.save_strategy == "steps" and not is_saved:
+            # Trainer omits a resumed epoch's short step, and so never reaches the step that it saves.
+            trainer.control.should_save = True
+        return on_epoch_end(*args, **kwargs)

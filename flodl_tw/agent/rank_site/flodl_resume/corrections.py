@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 from . import adapters
@@ -19,6 +20,7 @@ from .internals import is_recognized
 from .record import FatalCannotResumeError
 from .rewinds import Rewind
 from .stamps import Stamper
+from .syncing import sync_before_rotation
 from .unsaved import find_unsaved
 from .wrapping import BeginHook, wrap_method
 
@@ -50,6 +52,12 @@ def run_corrected(call: Call) -> Any:
         return call.train(call.named)
 
 
+def _load_best(trainer: Any, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    from .restoring import load_best_model
+
+    return load_best_model(trainer, load, *args, **kwargs)
+
+
 class Corrections:
     """``path`` is the checkpoint that Trainer will load, if any.
 
@@ -77,6 +85,8 @@ class Corrections:
     def apply(self) -> Iterator[None]:
         try:
             with ExitStack() as stack:
+                stack.enter_context(wrap_method(self._trainer, "_load_best_model", partial(_load_best, self._trainer)))
+                stack.enter_context(sync_before_rotation(self._trainer))
                 # A restarted search tries other hyperparameters, so its trials never continue earlier ones.
                 if is_recognized(self._trainer) and not self._call.is_search:
                     self._follow_training(stack)
@@ -99,8 +109,7 @@ class Corrections:
         until_loaded = stack.enter_context(ExitStack())
         until_loaded.enter_context(restorer.watch(adapters.LOAD_METHOD))
         until_loaded.enter_context(adapters.load_all(self._trainer, path))
-        if self._gather is not None:
-            until_loaded.enter_context(adapters.correct_load(self._trainer))
+        until_loaded.enter_context(adapters.correct_load(self._trainer))
 
         def check() -> None:
             until_loaded.close()

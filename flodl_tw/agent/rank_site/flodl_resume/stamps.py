@@ -1,7 +1,7 @@
 """The entry in a checkpoint's ``trainer_state.json`` that says which job wrote it. It is a stored format.
 
 Format 1 is the item ``flodl_tw`` of ``stateful_callbacks``, whose ``attributes`` are ``format`` and the fields of
-``Stamp``. Readers ignore other keys, and treat another format as no stamp.
+``Stamp``, of which those with a default may be absent. Readers ignore other keys, and treat another format as no stamp.
 
 Trainer loads that file on every rank, so all ranks reach the same decision without a collective. The file's time would
 not do: clocks differ, a copy gets a new time, and Slurm does not tell a requeued job when it first started.
@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
+from .grouping import GroupedOrder
 from .job import Job
 from .positions import get_global_batch_size, get_loader
 from .unsaved import UnsavedWeights
@@ -44,6 +45,8 @@ class Stamp(NamedTuple):
     """Rank 0's checksum of the weights that the training changes, and Trainer does not save."""
     has_announced_rewind: bool
     """Whether the job had already said that its restarts go back."""
+    generator_state: str | None = None
+    """Rank 0's state from which ``group_by_length`` drew this epoch's order."""
 
     def is_from_earlier_run(self, job: Job) -> bool:
         """Return whether this job wrote the checkpoint before its latest restart or requeue."""
@@ -60,7 +63,7 @@ class Stamp(NamedTuple):
 def read_stamp(state: dict[str, Any]) -> Stamp | None:
     """Return the stamp among the fields of a TrainerState, unless it is missing, damaged or inherited."""
     try:
-        values = state["stateful_callbacks"][KEY]["attributes"]
+        values = {**Stamp._field_defaults, **state["stateful_callbacks"][KEY]["attributes"]}
         stamp = Stamp(*(values[name] for name in Stamp._fields))
         is_valid = values["format"] == FORMAT and stamp.step == state["global_step"]
     except (KeyError, TypeError):
@@ -84,6 +87,8 @@ class Stamper:
         self.unsaved = unsaved
         self.uncounted_passes = 0
         self.has_announced_rewind = False
+        self.grouped_order = GroupedOrder(trainer)
+        self.saved_step: int | None = None
         self._trainer = trainer
         self._job = job
         self._epoch_end_step: int | None = None
@@ -94,6 +99,7 @@ class Stamper:
     def watch(self) -> Iterator[None]:
         trainer = self._trainer
         with ExitStack() as stack:
+            stack.enter_context(self.grouped_order.watch())
             stack.enter_context(wrap_method(trainer, "_save_checkpoint", self._save))
             stack.enter_context(wrap_method(trainer.callback_handler, "on_epoch_end", self._end_epoch))
             stack.enter_context(wrap_method(trainer.callback_handler, "on_evaluate", self._evaluate))
@@ -116,6 +122,7 @@ class Stamper:
         return control
 
     def _save(self, save_checkpoint: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        self.saved_step = self._trainer.state.global_step
         if self._trainer.args.should_save:
             attributes = {"format": FORMAT, **self._create()._asdict()}
             self._trainer.state.stateful_callbacks[KEY] = {"args": {}, "attributes": attributes}
@@ -142,4 +149,5 @@ class Stamper:
             uncounted_passes=self.uncounted_passes,
             unsaved_checksum=None if self.unsaved is None else self.unsaved.compute_checksum(),
             has_announced_rewind=self.has_announced_rewind,
+            generator_state=self.grouped_order.generator_state,
         )

@@ -1,6 +1,7 @@
-"""Delays the deletion of the only other checkpoint until every rank's part of the new one is on the disk.
+"""Delays the deletion of the only other checkpoint until the new one is on the disk.
 
-Rank 0 deletes it as soon as it has written its own files, which may then still be in the page cache.
+Rank 0 deletes it as soon as it has written its own files, which may then still be in the page cache. In every job, that
+rank first flushes the files that it sees. Waiting for the other ranks needs a collective, so only the option does that.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -23,8 +24,29 @@ _WRITE_ERRORS = (errno.EIO, errno.ENOSPC, errno.EDQUOT)
 """Other errors mean that a file is gone, or that its file system has no fsync."""
 
 
+@contextmanager
+def _wrap_rotation(trainer: Any, wrapper: Callable[..., Any]) -> Iterator[None]:
+    with ExitStack() as stack:
+        if trainer.args.save_total_limit == 1:
+            stack.enter_context(wrap_method(trainer, "_rotate_checkpoints", wrapper))
+            # From transformers 5.2 on, it is a function.
+            stack.enter_context(wrap_method(sys.modules["transformers.trainer"], "rotate_checkpoints", wrapper))
+        yield
+
+
+def sync_before_rotation(trainer: Any) -> AbstractContextManager[None]:
+    """Return a context in which the rank that deletes the old checkpoint first flushes the new one."""
+
+    def sync_and_rotate(rotate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        directory = kwargs.get("output_dir") or trainer.args.output_dir
+        sync_checkpoint(get_path(directory, trainer.state.global_step), lambda name: True)
+        return rotate(*args, **kwargs)
+
+    return _wrap_rotation(trainer, sync_and_rotate)
+
+
 class Syncer:
-    """``wait`` returns once all ranks have called it."""
+    """Makes every rank flush its own files before the deletion. ``wait`` returns once all ranks have called it."""
 
     def __init__(self, trainer: Any, directory: str, wait: Callable[[], None]) -> None:
         self._trainer = trainer
@@ -36,11 +58,9 @@ class Syncer:
     def watch(self) -> Iterator[None]:
         trainer = self._trainer
         with ExitStack() as stack:
+            stack.enter_context(_wrap_rotation(trainer, self._defer))
             if trainer.args.save_total_limit == 1:
                 stack.enter_context(wrap_method(trainer.callback_handler, "on_save", self._end_save))
-                stack.enter_context(wrap_method(trainer, "_rotate_checkpoints", self._defer))
-                # From transformers 5.2 on, it is a function.
-                stack.enter_context(wrap_method(sys.modules["transformers.trainer"], "rotate_checkpoints", self._defer))
             yield
 
     def _defer(self, rotate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
@@ -54,24 +74,24 @@ class Syncer:
 
     def _end_save(self, on_save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         rotate, self._rotate = self._rotate, None
-        sync_checkpoint(get_path(self._directory, self._trainer.state.global_step), self._trainer.args)
+        path = get_path(self._directory, self._trainer.state.global_step)
+        sync_checkpoint(path, partial(is_own_file, self._trainer.args))
         self._wait()
         if rotate is not None:
             rotate()
         return on_save(*args, **kwargs)
 
 
-def sync_checkpoint(path: str, args: Any) -> None:
-    """Flush this rank's files, and the directories that name them."""
+def sync_checkpoint(path: str, is_wanted: Callable[[str], bool]) -> None:
+    """Flush the files with the wanted names, and the directories that have them."""
     for parent, _, names in os.walk(path):
-        for name in names:
-            if _is_own_file(name, args):
-                _sync(os.path.join(parent, name))
+        for name in filter(is_wanted, names):
+            _sync(os.path.join(parent, name))
         _sync(parent)
     _sync(os.path.dirname(path))
 
 
-def _is_own_file(name: str, args: Any) -> bool:
+def is_own_file(args: Any, name: str) -> bool:
     match = _RANK.search(name)
     if match is None:
         return bool(args.should_save)

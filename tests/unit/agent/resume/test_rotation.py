@@ -3,6 +3,7 @@
 import errno
 import os
 import sys
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock, patch
 
@@ -10,7 +11,7 @@ from flodl_tw.agent.rank_site.flodl_resume.checkpoints import list_steps
 from flodl_tw.agent.rank_site.flodl_resume.job import Job
 from flodl_tw.agent.rank_site.flodl_resume.rewinds import find_furthest
 from flodl_tw.agent.rank_site.flodl_resume.rotation import Plan, steer_rotation
-from flodl_tw.agent.rank_site.flodl_resume.syncing import Syncer, sync_checkpoint
+from flodl_tw.agent.rank_site.flodl_resume.syncing import Syncer, is_own_file, sync_checkpoint
 from tests.unit.agent.resume.cases import ChoiceTestCase, create_stamp
 
 
@@ -91,9 +92,8 @@ class SyncTests(ChoiceTestCase):
 
         synced = []
         with patch("os.fsync", side_effect=error or (lambda descriptor: synced.append(os.fstat(descriptor).st_ino))):
-            sync_checkpoint(
-                str(self.directory / "checkpoint-5"), SimpleNamespace(process_index=rank, should_save=not rank)
-            )
+            args = SimpleNamespace(process_index=rank, should_save=not rank)
+            sync_checkpoint(str(self.directory / "checkpoint-5"), partial(is_own_file, args))
         return {names[number] for number in synced if number in names}
 
     def test_each_file_is_synced_by_its_writer(self):

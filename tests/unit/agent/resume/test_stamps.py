@@ -15,6 +15,9 @@ class StampTests(TestCase):
     def test_format_1_ignores_other_keys(self):
         self.assertEqual(read(later_key=1), Stamp("job", 0, "7", 0, 0, 5, 8, False, False, False, 0, None, False))
 
+    def test_generator_state_is_optional(self):
+        self.assertEqual((read().generator_state, read(generator_state="AQ==").generator_state), (None, "AQ=="))
+
     def test_damaged_or_newer_stamp_is_none(self):
         for changes in ({"format": 2}, {"round": "0"}, {"training_index": None}):
             self.assertIsNone(read(**changes), changes)
