@@ -1,7 +1,11 @@
 """Recognizes a launcher of another job that has this job's endpoint and ``--rdzv-id``.
 
 Different arguments are only a guess, because a replacement's may differ too. They therefore count only while the job
-is full, and only once a roll call has shown that no member is dead or leaving.
+is full, and only once a roll call has shown that no member is dead or leaving. If the job is restarting, the roll call
+waits for the next round, and the launcher is not admitted meanwhile, unless a host leaves.
+
+Only a SHA-256 digest of the program's name and arguments is compared, so its directory and the options of ``launch`` do
+not count. A host of ``--hostfile``, or a task of the same ``srun`` as a member, is never taken for another job's.
 
 The launcher remembers the verdict, and repeats it in each hello. So it holds when the job later lacks a host, and after
 a failover, but not for a launcher that its user starts again.
