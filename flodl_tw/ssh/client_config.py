@@ -1,4 +1,11 @@
-"""Reads the user's ssh configuration for each host, and overrides the settings that would break a job."""
+"""Reads the user's ssh configuration for each host, and overrides the settings that would break a job.
+
+The user's forwardings apply, but a port that is in use causes only a warning. ``command.build_ssh_command`` also turns
+off ``RequestTTY`` and ``ForwardX11``, sets ``BatchMode`` and the timeouts, and limits ``LogLevel`` to ``INFO``.
+
+The overrides reach the ssh of a host's ``ProxyJump``, and of a ``ProxyCommand`` that starts with ``ssh``. If a script
+or the jump host's own ``ProxyJump`` starts a further ssh, that one needs ``ControlMaster no`` or ``ControlPersist``.
+"""
 
 from __future__ import annotations
 

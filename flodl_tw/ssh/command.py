@@ -126,7 +126,8 @@ def build_ssh_command(
 ) -> list[str]:
     """Return the command line of ssh, which waits at least ``wait_secs`` for a host that has become unreachable.
 
-    For each option, ssh uses the first value, and ``~/.ssh/config`` comes last.
+    For each option, ssh uses the first value, and ``~/.ssh/config`` comes last. Linux's ``tcp_retries2`` can still
+    end the connection after about 15 minutes.
     """
     overrides = [f"-o{option}" for option in list_overrides(ssh, host)]
     tunnel = [f"-R{LOOPBACK}:{port}:{LOOPBACK}:{port}", "-oClearAllForwardings=no"] if host.has_tunnel else []
@@ -145,6 +146,7 @@ def build_ssh_command(
 
 def _list_search_paths(environ: Mapping[str, str]) -> list[str]:
     """Return the assignments that Python may need to start and to find flodl-tw, before the environment arrives."""
+    # A Python from ``module load`` often needs them.
     assignments = [
         f"{name}={':'.join(map(os.path.abspath, filter(None, environ[name].split(':'))))}"
         for name in (*PYTHON_PATHS, "LD_LIBRARY_PATH")

@@ -4,6 +4,10 @@ Those ranks train on through the outage, and then save, so both jobs would write
 an abstract Unix socket whose name starts with its user, directory and program. An agent in that state answers every
 connection with the longest time for which its ranks can remain. Any other agent closes it without an answer.
 
+Hosts wait only before a job's first round, and the wait does not count toward the join timeout. It lasts at most the
+earlier job's ``--outage-timeout``, its grace period and 250 s. If that job's launcher has received a stop signal, its
+agents count as cut off too, and the limit is the grace period plus 250 s.
+
 The earlier job may be healthy, so a query never changes it. ``previous_agent`` handles the agents of one controller.
 """
 
