@@ -1,4 +1,8 @@
-"""Resumes the agent's output after a disk was full or unavailable, and fails a command whose stdout is incomplete."""
+"""Resumes the agent's output after a disk was full or unavailable, and fails a command whose stdout is incomplete.
+
+The command fails even if the disk has recovered, but nothing restarts, and the report names the host. Any other failed
+write, or a reader that leaves early as ``head`` does, does not change the exit status.
+"""
 
 from __future__ import annotations
 

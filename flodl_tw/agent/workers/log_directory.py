@@ -22,7 +22,10 @@ _ID: Final = re.compile("[0-9a-f]{1,64}")
 
 
 def choose_directory_name(group: Group | None) -> str:
-    """Return the ID of the job or run, or a random name if the controller has sent none, as flodl's does."""
+    """Return the ID of the job or run, or a random name if the controller has sent none, as flodl's does.
+
+    A run's ID stays the same after a failover. A random name differs on each host.
+    """
     name = "" if group is None else group.unique_id or group.run_id
     # The controller must not be able to choose a path.
     return name if _ID.fullmatch(name) else secrets.token_hex(OWN_NAME_BYTES)
@@ -56,7 +59,8 @@ class LogDirectory:
 def claim_log_directory(parent: Path, name: str) -> LogDirectory:
     """Create or join the directory ``name``, or else create one with a random suffix. Raise OSError if neither works.
 
-    The cache gives all rounds, all agents of ``run`` and the report the same suffix.
+    The suffix is also needed if a job's hosts use different accounts. The cache gives all rounds, all agents of ``run``
+    and the report the same suffix.
     """
     parent.mkdir(exist_ok=True)
     shared = parent / name

@@ -139,7 +139,7 @@ class Uncaught(NamedTuple):
 class ErrorFiles:
     """A private directory for one round, in which ``flodl_errors`` and torch's ``@record`` write exceptions.
 
-    While its file system hangs, the files count as missing.
+    While its file system hangs, the files count as missing, and the agent takes exceptions from stderr instead.
     """
 
     def __init__(self) -> None:

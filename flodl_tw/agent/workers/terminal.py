@@ -1,7 +1,8 @@
 """Shares the agent's terminal with ranks: they read it directly, and write to it through pseudo-terminals.
 
 A line from ``tqdm.write`` still appears between the clearing and the redrawing of its bar, except in a flood of output.
-Other writes to the two streams can swap places if they are only moments apart.
+Other writes to the two streams can swap places if they are only moments apart. A program that needs their order
+must use one stream, as with ``tqdm(file=sys.stdout)``. The files of ``--log-dir`` keep the escape sequences.
 """
 
 from __future__ import annotations

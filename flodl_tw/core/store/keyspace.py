@@ -1,6 +1,9 @@
 """The values, queues and pending waits of one world's store.
 
 Only ``list_keys`` scans all keys. Limits are checked before writing, so an operation that raises changes nothing.
+
+Each rank of a Gloo group of N ranks stores about 154 + 8N bytes, which torch never deletes. Every rank reads the
+address of every rank, so creating the group takes 3N² queries, as it does under torchrun.
 """
 
 from __future__ import annotations
