@@ -1,6 +1,7 @@
 """A small DDP training script that saves on SIGTERM or Ctrl-C, and resumes after a stop or a failure.
 
 It extends ddp_minimal.py with a resumable DataLoader, and exits early if a dead peer blocks it during a stop.
+That exit does not apply at the barrier after the save. To resume in a later job, pass ``--checkpoint DIR``.
 
 usage: flodl-tw run -n 4 --hosts 2 --max-restarts 2 -- python examples/ddp.py [--die-at STEP] [--checkpoint DIR]
        torchrun --standalone --nproc-per-node 4 examples/ddp.py

@@ -1,5 +1,7 @@
 """FSDP2 with asynchronous distributed checkpoints. It resumes after a crash, and loses no step to a planned stop.
 
+It never deletes old checkpoints. With torch 2.6, it fails on CPUs.
+
 usage: flodl-tw launch --nproc-per-node 2 --max-restarts 3 examples/fsdp2.py [--checkpoint DIR] [--steps N]
 """
 

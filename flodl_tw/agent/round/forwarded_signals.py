@@ -1,4 +1,8 @@
-"""Forwards signals such as SIGUSR1, and tells the controller of those that may explain the ranks' exit code 0."""
+"""Forwards signals such as SIGUSR1, and tells the controller of those that may explain the ranks' exit code 0.
+
+A signal that the ranks ignore does not count. While no rank is running, SIGHUP and SIGQUIT stop the agent instead, and
+SIGUSR1 and SIGUSR2 are ignored.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Notices a rank that exits because of a SIGHUP that it appeared to handle."""
+"""Notices a rank that exits because of a SIGHUP that it appeared to handle.
+
+A shell's trap counts as a handler. Behind a wrapper that forwards the signal, such as ``uv run``, the program's own
+handler decides. If the rank then dies of SIGHUP, or exits with 143 within ten minutes, the agent stops instead of
+restarting it.
+"""
 
 from __future__ import annotations
 

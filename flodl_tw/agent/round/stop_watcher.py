@@ -1,4 +1,8 @@
-"""Finds the ranks that die during a planned stop, when they may be saving a checkpoint."""
+"""Finds the ranks that die during a planned stop, when they may be saving a checkpoint.
+
+A planned stop is a signal, ``abort``, ``restart``, a preemption or growth. The warning about such a rank changes
+neither the result, nor the exit status, nor the number of restarts.
+"""
 
 from __future__ import annotations
 

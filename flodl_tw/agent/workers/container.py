@@ -1,4 +1,7 @@
-"""Tells whether the agent runs in a container, job or service that ends with it."""
+"""Tells whether the agent runs in a container, job or service that ends with it.
+
+A leftover process that is still writing at the time limit is then a lost save, and the host exits with 1.
+"""
 
 from __future__ import annotations
 

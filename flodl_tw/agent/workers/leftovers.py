@@ -9,6 +9,12 @@ A stop or a signal ended it                    at once, except that the first ro
 =============================================  =======================================================================
 
 A wrapper script that a stop has ended always takes the last row, because its program has yet to learn of the stop.
+
+If the whole run succeeds, the wait does not depend on ``--stop-grace``. Except under ``--persist`` or flodl's
+coordinator, the processes that outlast it are then named and left running. They print to the agent's terminal or file,
+without prefixes. If the agent writes to a pipe or an ssh session, their output goes to ``--log-dir``, or is discarded.
+A stop signal during that wait stops them once they are not writing. The agent's status is then 128 plus the signal,
+although the report says that the ranks succeeded.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Finds the wrappers that may have kept a stop signal from their programs, which would then train until SIGKILL.
 
 A rank that is the program itself must never count. It has the signal, and needs its workers to finish a long step.
+
+A wrapper is a shell, another program that runs Python, or a Python process that has been waiting for the same child
+since before the signal. Its processes get SIGTERM after ``WRAPPER_SECS``, unless the user has chosen the grace period.
+That signal does not start the period again.
 """
 
 from __future__ import annotations

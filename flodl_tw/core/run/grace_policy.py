@@ -4,6 +4,10 @@ A host without ``--stop-grace`` uses 30 s until it receives a grant. A grant fir
 so the controller's idea of a period is never shorter than the host's. A failure, a hang and a lost connection get no
 grant, and so do not delay the next world.
 
+A rank that handles SIGTERM but is blocked on a dead peer uses its whole period. That happens if the peer's host is
+unreachable or, with Lightning's own handler, if the peer is killed. The wait cannot safely be cut short, because a
+blocked rank may be waiting for another rank's save, or saving in a thread.
+
 The tests are in ``tests/unit/core/run/test_grace_policy.py``.
 """
 

@@ -2,6 +2,9 @@
 
 A program may save and exit with 0 at SIGUSR1, or take it as a request and train on. Only the time until its exit tells
 these apart. That time counts from the signal's first arrival, so a job that gets it every few minutes can succeed.
+
+Other exit codes count as usual, so a rank that exits with 1 after its save can be restarted. A ``join`` host whose
+ranks exit before those of other hosts still exits with 0.
 """
 
 from __future__ import annotations
