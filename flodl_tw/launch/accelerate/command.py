@@ -1,4 +1,10 @@
-"""Recognizes ``accelerate launch``, and replaces it with the script, variables and options that it stands for."""
+"""Recognizes ``accelerate launch``, and replaces it with the script, variables and options that it stands for.
+
+If accelerate fails on only one host, the others wait until the join timeout. They print its error if the options of
+``launch`` give both the endpoint and ``--nnodes``. Under ``batch``, they then also stop waiting.
+
+Accelerate 1.7 and earlier refuse a port that is taken, even on one host, unless ``launch`` has ``--standalone``.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """Decides which of accelerate's values apply. The options of ``launch`` come before them, and Slurm's defaults after.
 
 In each function, ``own`` has only the options of ``launch`` and their variables.
+
+Accelerate's address, port, ``rdzv_backend`` and ``machine_rank`` are ignored if ``launch`` names the endpoint. Under
+``srun``, they are also ignored if accelerate has only one machine, or no ``main_process_ip``.
+``PET_NPROC_PER_NODE=auto`` does not override its number of ranks, because Kubeflow sets that by default.
 """
 
 from __future__ import annotations
