@@ -71,7 +71,7 @@ spec:
     - {name: flodl, port: 29500, targetPort: flodl}
 ---
 # Any client that reaches the port can read the run state, so allow only workers. Operators can use kubectl
-# port-forward. Add your Prometheus pods here to scrape /metrics.
+# port-forward, with the token or the link in the pod's log. Add your Prometheus pods here to scrape /metrics.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -46,6 +46,7 @@ spec:
             - --outage-timeout=45
             - train.py
           # The log ends with the cause of a failure, which this copies into the pod's status.
+          # If the kernel ends the whole container, the status says OOMKilled instead.
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
             limits: {nvidia.com/gpu: 8}

@@ -1,4 +1,8 @@
-"""Builds the ``srun`` commands of a batch job. No argument contains the token or a shell command."""
+"""Builds the ``srun`` commands of a batch job. No argument contains the token or a shell command.
+
+The program runs as under ``launch --no-python``, unless it is Accelerate's command, or ``--module`` or ``--run-path``
+is given. ``FLODL_TW_MASTER_ADDR=rank0`` still selects the store.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """From Slurm 24.05 and before 26.05.5, a job that was preempted with GraceTime starts once more when it ends.
 
 A file tells that run its number and the job's exit status. It is empty from the preemption until the job's end.
+
+The extra run exits with that status, without training. After ``flodl-tw abort``, the job is cancelled instead, so it
+ends as CANCELLED and not as FAILED. With ``PreemptMode=CANCEL``, there is no extra run, and the finished job is
+PREEMPTED.
 """
 
 from __future__ import annotations

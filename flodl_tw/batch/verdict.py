@@ -1,5 +1,11 @@
 """Decides how a batch job ends. A false success is the worst outcome, and a rerun of a finished job the next.
 
+A run that is done completes the job if every host has reported that its background saves ran to their end. An outage
+can prevent that report. The job then completes only if ``srun`` has succeeded, the job has all its nodes, and
+``--srun`` is unused. Otherwise, it is requeued if it has lost a node, and fails if it has not.
+
+Under ``task/cgroup``, ``srun`` fails after any OOM kill. That fails the job only if the kill was in the last round.
+
 The tests are in ``tests/unit/batch/test_verdict.py``.
 """
 

@@ -1,5 +1,7 @@
 """Requeues a job whose batch script has died with its node. Under ``--no-kill``, Slurm would keep it running.
 
+It runs in the Python of ``batch``, outside any container.
+
 usage: srun python -m flodl_tw.batch.watchdog FIRST_NODE
 """
 
