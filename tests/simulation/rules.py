@@ -1,4 +1,42 @@
-"""Checks the rules of ``docs/reference/guarantees.md`` against what the simulated ranks and faults really did."""
+"""Checks the guarantees of ``docs/restarts.md`` against what the simulated ranks and faults really did.
+
+That page lists the exceptions that a user can meet or act on. The others follow.
+
+Two worlds can also overlap in these cases:
+
+- A rank that issues a collective later than its peers did pauses that much later. Until then, it waits in the
+  collective.
+- If another program, such as a scheduler, sends SIGCONT, paused ranks run for up to a second.
+- If a round ends in the first seconds of a host's outage, the controller cannot tell whether that host's ranks take
+  part in their peers' save. Ranks that do take part pause only after the save's last collective.
+- An agent that is frozen or killed before an outage, or in its first seconds, cannot pause its ranks. The guardian
+  then stops them with their grace period.
+- Without failover, an agent that was frozen before it read its assignment starts the ranks when it wakes, and sends
+  them SIGTERM at once.
+- Where ``--outage-timeout`` does not apply, a proxy that closes the connection looks like an exit, and an agent that
+  is killed during a stop makes the grace period start again.
+- After a firewall's reset, the next world waits only for the grace period and 5 s, or until a host with the same name
+  and address joins.
+- Without failover, a new run waits for an earlier run's ranks only if it repeats a ``--hostfile`` command, or if their
+  host was stopping them and had been reported as unreachable when that run ended.
+- A late ``launch`` host without ``is_host=0`` takes the port of a restarting controller. It first listens for hosts
+  that are reconnecting, but none may reach it, and it cannot recognize those that use TLS.
+
+A world may also fail to form, or be smaller, in these cases:
+
+- If ``--target-ranks`` equals the quorum, the first world has exactly that size. ``--max-ranks`` applies only later.
+- ``launch`` stops its controller if every host, including its own, leaves between rounds.
+- A launcher with other arguments arrived while the job was full, and so counts as another job's.
+- A host is refused for its size, or as a duplicate before the first world.
+- A ``join`` host has finished and left, and the connected hosts are too few. A ``launch`` host that has finished and
+  left can be replaced, but only once the job restarts.
+- A host has left during an outage, and its name stays taken until the controller learns of that.
+- A host is signaled, or its connection breaks, while the reply that admits it is in flight. If the world has just
+  formed, that uses a restart, even with failover or ``--max-preemptions``.
+
+A host cannot learn the result, and so exits with a nonzero status, if the job ends or gives up on it during its outage,
+if it loses its connection without failover, or if it is out of contact for ``--resume-timeout``.
+"""
 
 import re
 from dataclasses import dataclass

@@ -8,6 +8,10 @@ had, so a fault that a slower driver reports is found at the next failure.
 If ``nvidia-smi`` fails between rounds without naming a GPU, the host leaves so that another can take its place. It
 keeps its GPUs instead under ``run``, ``launch --cluster`` and fdl's device list, unless ``nvidia-smi`` finds no
 devices.
+
+A GPU that the driver has lost is ignored if a mask or ``--devices`` hides it, unless the loss may have shifted the
+indexes of the selected GPUs. If the ranks were requested as a number, a bad GPU only causes a warning. The controller
+then replaces the host if a spare is waiting, and uses such a spare only if no other is left.
 """
 
 from __future__ import annotations

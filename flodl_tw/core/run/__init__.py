@@ -103,6 +103,9 @@ their grace period:
     1.5 s             host        guardian              Kills them, if the agent is frozen or dead
     5 s               controller  KnownStops            Lets the next world form
 
-``docs/reference/restarts.md`` has the exceptions to these times, and lists the links that do not wait for outages.
-``outage_policy`` traces the path of an outage, and ``core.failover`` that of a lease.
+The run continues if the controller's process is paused for a minute, the wall clock changes, or, without failover, a
+disk is full or hung. If the controller's whole machine stands still, both sides treat that as an outage.
+
+``docs/restarts.md`` lists the links that do not wait for outages. ``outage_policy`` traces the path of an outage, and
+``core.failover`` that of a lease.
 """

@@ -13,6 +13,9 @@ isolated. The second also lasts until an attempt to reach the host has failed af
 
 The caller, ``OutagePolicy``, handles a host that has left. It passes a ``JobStatus`` in which the controller was never
 isolated, and the job can do without the host.
+
+The ranks' own connections back off in the same way. After an outage of less than two minutes, they continue within
+twice its length, so a ``--hang-timeout`` above that is enough.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Has each promoted spare check itself again before the world forms, because it may have waited for days."""
+"""Has each promoted spare check itself again before the world forms, because it may have waited for days.
+
+The check runs while the other hosts stop their ranks, and the next world waits for it even beyond
+``--max-join-timeout``. If the spare fails or does not reply in time, the next one is checked, without another restart.
+"""
 
 from __future__ import annotations
 
