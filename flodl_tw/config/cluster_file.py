@@ -1,4 +1,11 @@
-"""Reads flodl's ``cluster:`` block from YAML or JSON. ``settings.py`` applies overrides and checks for conflicts."""
+"""Reads flodl's ``cluster:`` block from YAML or JSON. ``settings.py`` applies overrides and checks for conflicts.
+
+Values may be written as on the command line (``10m``, ``0-3``, ``yes``). YAML merge keys, ``x-`` keys and UTF-16 also
+work, although flodl's own tools may reject these forms. The file cannot be a pipe.
+
+Host names ignore letter case. A host that offers more devices than the file lists raises the default quorum and target,
+so that the run still waits for every host.
+"""
 
 from __future__ import annotations
 

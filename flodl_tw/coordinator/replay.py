@@ -1,4 +1,10 @@
-"""Replays each host's join to flodl's launcher, which runs inside the ``--coordinator`` program."""
+"""Replays each host's join to flodl's launcher, which runs inside the ``--coordinator`` program.
+
+With NCCL, the launcher listens on all interfaces. Joining there needs the round's salt, but its status page is open.
+
+The variable that selects the launcher role is internal to flodl, so an untested release may not work. Wire versions 5
+and 6, which flodl has not released, are refused.
+"""
 
 from __future__ import annotations
 

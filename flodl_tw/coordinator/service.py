@@ -1,4 +1,11 @@
-"""The service that starts a coordinator for each world and probes the program's model signature."""
+"""The service that starts a coordinator for each world and probes the program's model signature.
+
+When a join window opens, the program runs once to print its model signature, unless ``--model-sig`` gives it. The
+coordinator inherits the controller's directory and environment, except for the token, and never outlives it.
+
+A run succeeds only if the coordinator exits with 0 too. One that fails during training causes a restart, and one that
+fails before or after training fails the run.
+"""
 
 from __future__ import annotations
 

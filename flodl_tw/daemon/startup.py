@@ -1,4 +1,9 @@
-"""Builds the service tree for twistd. Checks that can fail run before the process daemonizes."""
+"""Builds the service tree for twistd. Checks that can fail run before the process daemonizes.
+
+A daemon prints its startup lines on standard error before it forks, always as plain text. Later errors go only to the
+log, so a script must check twistd's exit status. After SIGTERM, the controller terminates by that signal, except as
+PID 1.
+"""
 
 from __future__ import annotations
 

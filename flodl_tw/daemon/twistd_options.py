@@ -1,4 +1,12 @@
-"""Reads and checks twistd's own options, which precede ``flodl-controller``."""
+"""Reads and checks twistd's own options, which precede ``flodl-controller``.
+
+Daemons that share a directory each need their own ``--pidfile``. An empty one disables the pidfile, so that a stale
+file cannot block a service's next start.
+
+twist's ``--log-file``, ``--log-level`` and ``--log-format`` also precede ``flodl-controller``, and its log file is
+rotated at 1 MB, as twistd's is. A ``--log-format`` after ``flodl-controller`` takes precedence, and there ``json``
+means flodl-tw's own format.
+"""
 
 from __future__ import annotations
 

@@ -31,4 +31,24 @@ The stored format
     ``codec.py`` stores every dataclass that ``Record`` reaches by its field names, and every enum by its values. Most
     are in other packages, such as ``RunState``, ``Hello`` and ``RunFailure``. Unknown keys are ignored, so a renamed
     field silently takes its default, or makes the record unreadable if it has none. ``record.py`` has the rules.
+
+The record's file
+    ``STATE_DIR/PORT.failover/record.jsonl`` has mode 0600, because it holds each host's resume key; the token alone
+    cannot resume a session. Steady training writes nothing. ``exclude`` and ``include`` are saved just after their
+    reply, so a crash at that moment loses them.
+
+Faults
+    ``tests/unit/controller/failover/test_faults.py`` covers these:
+
+    - Time without the controller never counts as a hang. Suspending the controller or the whole job for longer than
+      the lease costs a restart, and the agents retry for ``--max-join-timeout``.
+    - After a crash before or between rounds, the join window reopens with the same restart count.
+    - A rank that fails meanwhile costs one restart, whose reported cause may not be the earliest failure.
+    - If all ranks finish meanwhile, their agents exit with 0 once the controller confirms it, or with 1 after
+      ``--max-join-timeout``.
+    - The next world and the controller's exit wait for an unreachable spare, for up to the lease.
+    - While the disk is full or hung, a new controller cannot start.
+    - A controller with another protocol leaves the record untouched, and its own run, which is empty, waits for the
+      fence. Commands such as ``abort`` apply to that run.
+    - A changed ``--resume-timeout`` applies from the next round.
 """

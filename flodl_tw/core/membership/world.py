@@ -1,4 +1,8 @@
-"""The formed world, and the rank assignment (envelope) and relay settings that each host receives."""
+"""The formed world, and the rank assignment (envelope) and relay settings that each host receives.
+
+The membership digest is a short hash of the run, the round and each host's ranks. The controller and the agents both
+log it, so that their logs can be matched.
+"""
 
 from __future__ import annotations
 
