@@ -1,4 +1,9 @@
-"""The ``jobs`` command: lists the jobs in the job directory, newest first."""
+"""The ``jobs`` command: lists the jobs in the job directory, newest first.
+
+It contacts no controller, so a step can be as old as the report's last save. It omits what has no job ID in this
+directory: a command that failed before it started a controller, a node whose controller has another home directory, and
+the runs of a separate controller.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Reads every source when a round begins, and again when the controller asks what has changed."""
+"""Reads every source when a round begins, and again when the controller asks what has changed.
+
+The controller asks after a stall or a failure, but not after a lost or preempted host, or a planned restart. A source
+that does not answer in time is left out, so that a hung ``nvidia-smi`` or a dead mount blocks nothing.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Combines the answers of nvidia-smi and the kernel log into the changes of the job's GPUs."""
+"""Combines the answers of nvidia-smi and the kernel log into the changes of the job's GPUs.
+
+A GPU is the job's if the agent assigned it, a rank holds it, or its Xid names a rank's process. So is the Nth visible
+GPU, if it was healthy when the round began, and local rank N has an NCCL group or a CUDA error. In a container with its
+own PID namespace, the driver's PIDs cannot be matched to ranks. An index in ``CUDA_VISIBLE_DEVICES`` is taken to be
+nvidia-smi's.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,9 @@ Python calls hooks in the order in which they were added, so the last hook can p
 added only to a program that has a hook. It consists of built-in functions, so it runs no Python code in any thread.
 
 faulthandler calls no hooks, but it crashes if a native thread is just entering Python.
+
+A hook that itself calls ``sys._current_frames`` can still see the pause. If the program's hook forbids the addition of
+ours, a rank on Python 3.11.0 to 3.11.11 is not monitored during pauses in training.
 """
 
 import sys

@@ -1,4 +1,8 @@
-"""Tells from a snapshot what a rank's threads are doing. Must run on Python 3.6."""
+"""Tells from a snapshot what a rank's threads are doing. Must run on Python 3.6.
+
+``BatchMeter`` can miss a loop that spends nearly all of its time outside the loader. It also misses a dataset that
+skips samples before it yields the first, and any loader on free-threaded Python.
+"""
 
 import os
 import sys

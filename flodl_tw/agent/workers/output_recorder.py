@@ -1,4 +1,9 @@
-"""Merges a rank's stdout and stderr into the output that ``logs``, the dashboard and the report show."""
+"""Merges a rank's stdout and stderr into the output that ``logs``, the dashboard and the report show.
+
+Any line with several carriage returns counts as a progress bar. Each read stores at most one state of a bar, and the
+controller reads rank 0 every 5 s. A bar of 160 columns therefore displaces all earlier lines in about 20 minutes, or in
+4 under ``logs --follow``. So can four lines that are too long to keep whole, until they are read.
+"""
 
 from __future__ import annotations
 

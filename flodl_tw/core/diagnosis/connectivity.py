@@ -1,4 +1,8 @@
-"""Plans the connection test between a world's hosts, and turns its results into a finding."""
+"""Plans the connection test between a world's hosts, and turns its results into a finding.
+
+The test misses RDMA faults, faults between hosts that are not neighbors in its ring, all but the first of NCCL's
+interfaces, and variables that the script sets.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,13 @@
 While a reported stall lasts, the ranks' lines are read again every 10 s, or less often above 1,280 ranks. This updates
 ``status``, the dashboard, the report and the final summary, but not the suspect. A line that is more than 15 s old
 shows its age, and so do the report's whole stacks, which are read once.
+
+Work does not reset a pause, so a busy loop ends at the longer limit, unless that is 0. Once the work stops, the usual
+limit counts from that moment. A hang ends the round even under ``--on-loss continue``.
+
+The console announces a stall with a working rank only as a pause. It prints the diagnosis once the ranks have been idle
+for as long as they had worked. A shorter ``--hang-timeout`` reduces that time, but never below 60 s. That message has
+no event, and it can name another suspect than ``status``.
 """
 
 from __future__ import annotations

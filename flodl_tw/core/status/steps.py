@@ -1,4 +1,9 @@
-"""The steps in a report. The field names are JSON keys, both stored and printed."""
+"""The steps in a report. The field names are JSON keys, both stored and printed.
+
+A round repeats the steps from its ``start_step`` to the previous round's last ``step``. They count even if it ends
+before it has repeated them. A job's first round has none, even if it continues an earlier job. After a failover, only
+the time of each round's last save is known.
+"""
 
 from __future__ import annotations
 
