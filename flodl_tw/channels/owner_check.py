@@ -1,4 +1,8 @@
-"""Decides by a connection's user whether its host may join."""
+"""Decides by a connection's user whether its host may join.
+
+A job of ``launch`` or ``run`` refuses another local user even with the token, and so also a sidecar proxy that runs as
+another user.
+"""
 
 from __future__ import annotations
 

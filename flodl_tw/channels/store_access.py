@@ -1,7 +1,7 @@
 """Decides which processes at the address of a world's host may use the store.
 
 Ranks unpickle the store's values, so a client can run code in them. On the controller's machine, the socket table shows
-a client's user. On another host, only that host's agent can look.
+a client's user. On another host, only that host's agent can look, and the connection waits until it answers or leaves.
 """
 
 from __future__ import annotations

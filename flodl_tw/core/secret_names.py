@@ -1,5 +1,13 @@
 """Decides whether a named value is a secret. In machine learning, most keys and tokens are not.
 
+For two kinds of name, the value decides:
+
+- A name that describes data, such as ``--metric_key``, ``--pad_token`` or ``SECRET_NAME``, keeps words and special
+  tokens, such as ``eval/loss``, ``resnet50`` and ``<pad>``. It hides values that look generated, long numbers, and
+  values with punctuation such as ``@`` or ``!``.
+- A name that could be either, such as ``--foo_key``, ``--dataset_token`` or ``--pat``, keeps special tokens. In an
+  argument or in text, it also keeps plain words, such as ``painting``, but not one word with a number.
+
 A secret that a release hid must stay hidden. ``tests/compat/test_redaction.py`` lists the only exceptions.
 """
 

@@ -21,7 +21,10 @@ PROXY_HEADERS: Final = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
 
 @dataclass(frozen=True, slots=True)
 class JobIdentity:
-    """The public ID of a ``launch`` or ``run`` job, and a token that allows operator actions but not joining."""
+    """The public ID of a ``launch`` or ``run`` job, and a token that allows operator actions but not joining.
+
+    Commands use that token only for a recorded address that reports the job's ID.
+    """
 
     job_id: str
     operator_token: bytes = field(repr=False)
