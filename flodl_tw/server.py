@@ -137,6 +137,12 @@ class ControllerServer(MultiService):
     ``settings``, only this user and root can join, on this machine. Stopping notifies every host and closes all
     connections within 3 s. It then waits for the command in ``settings.notify``.
     ``settings.after_run`` only decides whether another run follows; use ``when_over`` to stop the server after a run.
+
+    A socket from ``net.sockets.listen`` has keepalive and ``TCP_USER_TIMEOUT`` enabled. Endpoints differ as follows:
+
+    - With a TCP endpoint, an unreachable host can be reported as a connection reset.
+    - With a Unix endpoint, only this user and root count as the owner, and ranks are directed to 127.0.0.1:29500.
+    - An SSL endpoint accepts only TLS. Use ``settings.tls`` to accept plaintext too.
     """
 
     def __init__(
@@ -272,7 +278,7 @@ class ControllerServer(MultiService):
         self.controller.disable_rearm()
 
     def startService(self) -> None:
-        """Open the port. Raise RuntimeError if the server was started before."""
+        """Open the port, then start the application's child services. Raise RuntimeError on a second start."""
         if self._listener.opening is not None:
             raise RuntimeError("a ControllerServer can only be started once: create a new one")
         super().startService()

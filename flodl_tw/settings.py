@@ -39,7 +39,7 @@ _NEEDS_RESTARTS: Final = ("needs restarts, which --on-loss continue disables", "
 
 @dataclass(frozen=True, slots=True)
 class ControllerSettings:
-    """The controller's configuration.
+    """The controller's configuration. Only ``from_options`` validates it; the constructor does not.
 
     ``token`` (16 bytes) is required from joining hosts if set; ``token_source`` names its origin in messages.
     ``advertised`` is the name or address that hosts connect to.
