@@ -24,7 +24,7 @@ class ReleaseTests(unittest.TestCase):
         self.assertEqual(minors, list(range(6, minors[-1] + 1)))
 
     def test_manual_names_the_releases(self):
-        listed = re.findall(r"\b2\.\d+\.\d+", (ROOT / "docs/reference/testing.md").read_text())
+        listed = re.findall(r"\b2\.\d+\.\d+", (ROOT / "docs/testing.md").read_text())
         self.assertLessEqual(set(torch_env.RELEASES), set(listed))
         first, last = (torch_env.RELEASES[index].rpartition(".")[0] for index in (0, -1))
         self.assertIn(f"from {first} to {last}", (ROOT / "README.md").read_text())
