@@ -34,6 +34,7 @@ from flodl_tw.core.errors import SettingError
 from flodl_tw.core.status.json_log import format_event_line, format_json_line
 from flodl_tw.core.tokens import format_path, redact_known_tokens
 from flodl_tw.logs.appender import Appender
+from flodl_tw.util import proc
 from flodl_tw.util.io_thread import FileIoExecutor, create_io_executor
 from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
 from flodl_tw.util.reactor import IReactor
@@ -276,8 +277,20 @@ class TwistLog(LogOutput):
         # Only a regular file can be rotated. Links such as /dev/stdout must not be renamed.
         if stream not in (sys.stdout, sys.stderr) and stat.S_ISREG(os.lstat(stream.name).st_mode):
             with stream:
+                _protect_new_file(stream.fileno())
                 return self._observe_file(stream.name)
         return self._observe_stream(stream.fileno())
+
+
+def _protect_new_file(descriptor: int) -> None:
+    """Make a log private if twist has just created it with the umask. An older file keeps its mode."""
+    status = os.fstat(descriptor)
+    started_at = proc.read_stat(os.getpid()).start_ticks / os.sysconf("SC_CLK_TCK")
+    process_age = time.clock_gettime(time.CLOCK_BOOTTIME) - started_at
+    if not status.st_size and time.time() - status.st_mtime <= process_age:
+        # Some file systems have no modes.
+        with suppress(OSError):
+            os.fchmod(descriptor, 0o600)
 
 
 def observer() -> ILogObserver:

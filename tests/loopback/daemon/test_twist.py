@@ -72,6 +72,17 @@ class TwistTests(AgentTestCase):
         self.assertEqual(controller.stop(signal.SIGINT), -signal.SIGINT)
         self.assertIn("SIGINT", path.read_text())
 
+    def test_new_log_file_is_private_and_an_older_one_keeps_its_mode(self) -> None:
+        self.addCleanup(os.umask, os.umask(0o022))
+        directory = self.create_temp_dir()
+        (directory / "older.log").touch(0o640)
+        os.utime(directory / "older.log", (0, 0))
+        for name, mode in (("new.log", 0o600), ("older.log", 0o640)):
+            path = directory / name
+            self.start_twist("--log-format=text", twist=(f"--log-file={path}",))
+            until(lambda path=path: "listening on" in read_text(path), "the first log lines")
+            self.assertEqual(path.stat().st_mode & 0o777, mode, name)
+
     def test_full_log_pipe_does_not_block_the_controller(self) -> None:
         path = self.create_temp_dir() / "pipe"
         os.mkfifo(path)
