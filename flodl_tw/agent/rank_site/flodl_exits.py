@@ -26,7 +26,7 @@ that was being handled, if any, in the format of ``flodl_errors``.
 
 
 def install(error_file: str) -> None:
-    recorder = _Recorder(error_file + SUFFIX)
+    recorder = _Recorder(error_file)
     # The rank's wrapper script may have survived the exit of an earlier interpreter.
     recorder.discard()
     for module, name in ((sys, "exit"), (builtins, "exit"), (builtins, "quit")):
@@ -56,17 +56,21 @@ class _ExitFunction:
 
 
 class _Recorder:
-    def __init__(self, path: str) -> None:
+    def __init__(self, error_file: str) -> None:
         import threading
 
-        self._path = path
+        self._error_file = error_file
+        self._path = error_file + SUFFIX
         self._pid = os.getpid()
         self._get_thread = threading.get_ident
         self._main_thread = threading.main_thread()
         self._count = 0
+        self._crash = ""
+        """The record of the exception that the latest exit handles, if its code is that of an uncaught exception."""
 
     def record(self, status: object) -> "_PendingExit | None":
         """Write the file if this exit would fail the rank."""
+        self._crash = ""
         try:
             if status is None:
                 return None
@@ -75,9 +79,11 @@ class _Recorder:
                 return None
             text = _format_exit(status, sys._getframe(2))
             handled = _find_handled()
-            if handled is not None:
-                text += flodl_errors.format_error(handled, handled.__traceback__)
-            flodl_errors.write_record(self._path, f"{self._pid} {code}\n{text}")
+            error = "" if handled is None else flodl_errors.format_error(handled, handled.__traceback__)
+            flodl_errors.write_record(self._path, f"{self._pid} {code}\n{text}{error}")
+            # A wrapper may give other codes a meaning, such as a request to be requeued.
+            if error and code == 1:
+                self._crash = f"{self._pid}\n{error}"
         except Exception:
             # The agent falls back to stderr.
             return None
@@ -87,6 +93,10 @@ class _Recorder:
     def cancel(self, number: int) -> None:
         if number == self._count and self._is_running():
             self.discard()
+
+    def confirm(self, number: int) -> None:
+        if number == self._count and self._crash and self._is_running():
+            flodl_errors.report_crash(self._error_file, self._crash)
 
     def discard(self) -> None:
         try:  # noqa: SIM105  contextlib may not be loaded.
@@ -100,7 +110,7 @@ class _Recorder:
 
 
 class _PendingExit:
-    """Lives as long as a SystemExit, and removes its record if the program catches it."""
+    """Lives as long as a SystemExit, and tells the recorder whether the program has caught it."""
 
     def __init__(self, recorder: _Recorder, number: int) -> None:
         self._recorder = recorder
@@ -109,7 +119,9 @@ class _PendingExit:
     def __del__(self) -> None:
         try:
             # If the exception ends the program, no Python code is running when it is freed.
-            if sys._getframe().f_back is not None:
+            if sys._getframe().f_back is None:
+                self._recorder.confirm(self._number)
+            else:
                 self._recorder.cancel(self._number)
         except Exception:  # noqa: S110  Shutdown has cleared the module's variables.
             pass

@@ -7,10 +7,10 @@ import os
 import sys
 
 CRASHED = "crashed"
-"""The program was distributed, and died of an uncaught exception."""
+"""The program was distributed, and died of an uncaught exception, or exited with 1 while handling one."""
 NOT_DISTRIBUTED = "not-distributed"
 MAY_HAVE_TRAINED = "may-have-trained"
-"""The program was distributed and raised no uncaught exception, or its children may have been distributed."""
+"""The program was distributed and did not crash, or its children may have been distributed."""
 MIN_TRAINING_CPU_SECS = 0.25
 """Less than any process needs to import torch."""
 

@@ -40,7 +40,7 @@ class RankPrograms:
 
     @property
     def have_all_crashed(self) -> bool:
-        """Whether there were distributed programs, and each of them has died of an uncaught exception."""
+        """Whether there were distributed programs, and each of them has died of an exception."""
         results = self._earlier_results | {program.result for program in self._programs}
         return results - {NOT_DISTRIBUTED} == {CRASHED}
 

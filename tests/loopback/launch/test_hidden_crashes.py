@@ -16,6 +16,27 @@ if "abrupt" in sys.argv:
     os._exit(0)
 if "crash" in sys.argv:
     raise KeyError("no such split")
+
+def run_like_hydra(code):
+    try:
+        raise KeyError("no such key")
+    except KeyError:
+        sys.exit(code)
+
+if "hydra" in sys.argv:
+    run_like_hydra(1)
+if "requeue" in sys.argv:
+    run_like_hydra(42)
+if "retries" in sys.argv:
+    try:
+        run_like_hydra(1)
+    except SystemExit as error:
+        kept = error
+if "overrules" in sys.argv:
+    try:
+        run_like_hydra(1)
+    finally:
+        sys.exit(0)
 """
 
 
@@ -30,6 +51,15 @@ class HiddenCrashTests(AgentTestCase):
         job = self.start("train local; train crash | cat; train local")
         self.assertEqual(job.wait(), 1, job.err)
         self.assertIn("KeyError: 'no such split' (the rank's wrapper script exited with 0", job.cause)
+
+    def test_exit_with_1_while_handling_an_exception_is_a_crash(self):
+        job = self.start("train hydra | cat")
+        self.assertEqual(job.wait(), 1, job.err)
+        self.assertIn("KeyError: 'no such key' (the rank's wrapper script exited with 0", job.cause)
+
+    def test_exit_that_does_not_end_the_program_with_1_is_no_crash(self):
+        for job in [self.start(f"train {case} | cat") for case in ("requeue", "retries", "overrules")]:
+            self.assertEqual(job.wait(), 0, job.err)
 
     def test_wrapper_keeps_its_status_if_the_training_may_have_finished(self):
         scripts = ("train crash || train", "train crash || train abrupt", "train fork; train crash; true")
