@@ -26,7 +26,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: controller
-          image: flodl-tw:0.12.3
+          image: flodl-tw:0.13.0
           args:
             - --after-run=rearm
             - --port=29500

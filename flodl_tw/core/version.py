@@ -1,3 +1,3 @@
 """The version of this project."""
 
-VERSION = "0.12.3"
+VERSION = "0.13.0"
