@@ -186,7 +186,8 @@ torch: torch-env
 	FRESH_PROCESSES=1 ALL_TORCHRUN_LINES=1 $(PYTEST) -n 2 -rs tests/real/torch
 
 ## Run a few tests on each supported minor version of PyTorch. VERSIONS="2.8.0 2.9.1" and SUITE=nccl select some.
-# Needs Python 3.11 or later, and what torch-env needs. It takes up to an hour on two cores.
+# Needs Python 3.11 or later, and what torch-env needs. It takes up to an hour on two cores, and needs 4 GB in the
+# cache. Before it builds an environment there, it removes the last one that it built, but not those of torch-env.
 torch-versions: $(VENV)/ready
 	$(BIN)/python -m tests.real.versions $(if $(SUITE),--suite $(SUITE)) $(VERSIONS)
 

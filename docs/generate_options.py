@@ -5,8 +5,10 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from pathlib import Path
+from typing import Any
 
 from flodl_tw.config.help import ALL_COMMANDS, COMMAND_GROUPS, describe, format_usage
+from flodl_tw.config.option import Option
 from flodl_tw.config.value_types import Duration, Integer
 
 PAGE = Path(__file__).parent / "reference" / "options.md"
@@ -29,7 +31,7 @@ A `FLODL_TW_` variable that no command reads gets a warning.
 `SECONDS` accepts units (`90s`, `10m`, `1h30m`, `2d`), as does `BYTES` (`512M`, `1G`; powers of 1024). Choices ignore
 letter case, and flags may be spelled with underscores. `python -m flodl_tw` is the same as `flodl-tw`.
 Unless a range is given, a numeric `N` is {Integer().limits} and `SECONDS` is {Duration().limits}.
-Each command's `--help` begins with an example, and then lists the options for which the command is in bold here.
+Each command's `--help` begins with an example and its most common options.
 """
 
 
@@ -57,22 +59,33 @@ def format_options() -> list[str]:
     for name, command in ORDERED.items():
         for group in command.groups:
             for option in group.options:
-                topics[group.title][option].append(f"**{name}**" if option in command.common else name)
+                topics[group.title][option].append(name)
     lines = []
     for title, options in topics.items():
-        lines += [
-            "",
-            f"## {TITLES.get(title, title)}",
-            "",
-            "| Option | Commands | Description |",
-            "| --- | --- | --- |",
-        ]
-        for option, names in options.items():
-            syntax, text, default = describe(option)
-            text += f" Default: {default}." if default else ""
-            text += format_range(option.type.limits)
-            lines.append(f"| `{syntax}` | {', '.join(names)} | {quote_flags(text)} |")
+        lines += ["", f"## {TITLES.get(title, title)}", "", *format_table(options)]
     return lines
+
+
+def format_table(options: dict[Option[Any], list[str]]) -> list[str]:
+    """Return a topic's table. If all of its options have the same commands, a sentence replaces that column."""
+    commands = {" and ".join(f"`{name}`" for name in names) for names in options.values()}
+    if len(commands) == 1:
+        lines = [f"These are options of {commands.pop()}.", "", "| Option | Description |", "| --- | --- |"]
+        return lines + ["| {} | {} |".format(*format_option(option)) for option in options]
+
+    lines = ["| Option | Commands | Description |", "| --- | --- | --- |"]
+    for option, names in options.items():
+        syntax, text = format_option(option)
+        lines.append(f"| {syntax} | {', '.join(names)} | {text} |")
+    return lines
+
+
+def format_option(option: Option[Any]) -> tuple[str, str]:
+    """Return an option's syntax and its description."""
+    syntax, text, default = describe(option)
+    text += f" Default: {default}." if default else ""
+    text += format_range(option.type.limits)
+    return f"`{syntax}`", quote_flags(text)
 
 
 def format_range(limits: str) -> str:

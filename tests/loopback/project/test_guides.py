@@ -9,8 +9,8 @@ from tests.support.guides import GuideTestCase
 
 
 class GuideTests(GuideTestCase):
-    def test_concepts(self) -> None:
-        self.run_page("docs/concepts.md")
+    def test_launch(self) -> None:
+        self.run_page("docs/launch.md")
 
     @unittest.skipUnless(shutil.which("curl"), "needs curl")
     def test_controller(self) -> None:

@@ -6,7 +6,7 @@ from tests.real.kubernetes.cases import INDEX, create_object
 from tests.support.repository import DEPLOY, ROOT
 
 TEMPLATES = DEPLOY / "kubernetes"
-GUIDE = ROOT / "docs/schedulers.md"
+GUIDE = ROOT / "deploy/README.md"
 IMAGE = "lab.invalid/train:1"
 
 

@@ -161,7 +161,7 @@ class GuideTests(RequeueTestCase):
         (self.home / "train.py").write_text("raise SystemExit(42)")
         shutil.copy(ROOT / "deploy/slurm/train.sbatch", self.home)
         self.cluster.environ |= {"SBATCH_OUTPUT": "out", "SBATCH_GPUS_PER_NODE": "1"}
-        recipe = read_recipe("docs/schedulers.md", "--mail-type").replace("=FAIL", "=FAIL --mail-user=you@example.org")
+        recipe = read_recipe("docs/slurm.md", "--mail-type").replace("=FAIL", "=FAIL --mail-user=you@example.org")
         self.job = int(self.shell(recipe).split()[-1])
         self.assert_not_requeued()
         self.assert_ends("FAILED", 42)
@@ -181,7 +181,7 @@ class GuideTests(RequeueTestCase):
         (self.home / ".venv").symlink_to(Path(sys.prefix))
         shutil.copy(self.home / "rank.py", self.home / "train.py")
         for start, warnings in (("exec", 0), ("srun", 0), ("", 1)):
-            self.submit("-N1", read_recipe("docs/schedulers.md", "exec").replace("exec", start))
+            self.submit("-N1", read_recipe("docs/stopping.md", "exec").replace("exec", start))
             self.wait_for_events(2, "start")
             self.assertEqual(self.read("out").count(WARNING), warnings)
             self.shell(f"scancel {self.job}")

@@ -57,7 +57,7 @@ class KillOnBadExitTests(SlurmTestCase):
 
     def read_command_for_spares(self):
         """Return the guide's command, for three nodes instead of five."""
-        guide = (ROOT / "docs/schedulers.md").read_text().replace("\\\n", " ")
+        guide = (ROOT / "docs/slurm.md").read_text().replace("\\\n", " ")
         (command,) = re.findall(r"(?m)^    (srun .*--health-check.*)", guide)
         return command.replace("--nodes 5", "--nodes 3").replace("--nnodes 4", "--nnodes 2")
 

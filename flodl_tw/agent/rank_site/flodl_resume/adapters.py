@@ -5,7 +5,9 @@ to PEFT, so every rank would read the file onto GPU 0.
 
 PEFT widens a bfloat16 or float16 adapter to float32. That is turned off if the model has the saved dtypes. Otherwise,
 the adapter was widened before it was saved, and two side effects are corrected: PEFT rounds the saved values before it
-widens them, and version 0.22 replaces the parameters that an optimizer may hold.
+widens them, and version 0.22 replaces the parameters that an optimizer may hold. Other references to those become
+stale: a gradient hook is no longer called, PEFT's Riemannian optimizer loses its preconditioner, and
+ZeroRedundancyOptimizer raises KeyError.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The fault table of ``docs/reference/failover.md``."""
+"""The faults that the docstring of ``core.failover`` lists."""
 
 from __future__ import annotations
 
