@@ -139,6 +139,8 @@ export function follow({ show, onEvent, onConnection, onFinal }) {
   }
 
   document.addEventListener("visibilitychange", () => document.hidden || refresh());
+  // The browser keeps the connections of a page in its history open, and a stopping controller would wait for this one.
+  addEventListener("pagehide", () => aborter?.abort());
   // A hidden tab shows the state in its title, and events do not announce every change.
   setInterval(() => isPaused() || refresh(), POLL_MS);
   connectForever();

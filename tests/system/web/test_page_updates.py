@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from urllib.parse import urljoin
 
 from flodl_tw.core.tokens import find_view_key
 from tests.loopback.agents import SH
@@ -63,6 +64,12 @@ class EndTests(UpdateTestCase):
         self.assertRegex(self.text("#output"), r"(?s)^Output of rank 1.*Traceback.*ValueError: a\u200db\nc")
         self.assertIn("ValueError: a\u200db\nc", self.text("#details"))
         self.assertEqual(self.text("dialog[open]"), "")
+
+    def test_page_that_the_user_leaves_closes_its_stream(self):
+        self.launch_script("")
+        self.browser.run("AbortController.prototype.abort = () => sessionStorage.setItem('aborted', 'yes')")
+        self.browser.driver.get(urljoin(self.browser.driver.current_url, "healthz"))
+        self.assertEqual(self.browser.run("return sessionStorage.getItem('aborted')"), "yes")
 
     def test_interrupted_job_keeps_its_world_and_has_one_result(self):
         job = self.launch_job("--nproc-per-node=2", "--max-restarts=1", "--no-python", *SH, "echo up; exec sleep 600")
