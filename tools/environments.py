@@ -4,6 +4,9 @@ Both run the end-to-end tests, the tests of Twisted's private names, and the tes
 also runs ``launch``, forwarding and ``--drain``. The newest also runs the process tests of the README's ``make test``,
 which installs the pinned dependencies. FULL=1 adds its unit tests, and the simulation.
 
+conda's builds lack names such as ``os.memfd_create``, ``os.pidfd_open`` and ``socket.TCP_NOTSENT_LOWAT``. Those from
+before mid-2024, such as the lowest, also lack ``socket.TCP_USER_TIMEOUT``, ``os.O_PATH`` and ``fcntl.F_SETPIPE_SZ``.
+
 The environments are kept in the user's cache. The tests run outside the checkout.
 
 usage: python -m tools.environments lowest|newest [PYTEST_ARGUMENT ...]

@@ -68,6 +68,31 @@ The fence (``Barrier.fence``)
 The ended round is kept until the next one forms. Reports that were in flight can still revise its cause, and with it
 the quarantine.
 
+The path of a rank's failure
+----------------------------
+
+1. The agent's ``WorkerGroup`` reports the rank's error and exit code, and waits in the state ``FAILING``.
+2. ``FailureRecorder`` turns the report into a ``RunFailure``, from which ``core.diagnosis`` finds the round's cause.
+3. ``RestartPolicy.evaluate`` decides whether the run fails or restarts, after a roll call if a host may be leaving.
+   ``RoundCycle`` carries out a restart, and ``Ending`` holds a final failure until the evidence is in.
+4. ``HostExaminer`` asks each agent's ``Collector`` what has changed on its host, and ``judge_changes`` decides whether
+   a machine fault is the cause. The round ends once the hosts have replied, but a restart after a script's exception
+   does not wait.
+5. ``Announcer`` words the failure once, and sends it to every host's ``Console`` in a Notice frame.
+6. Each agent stops its ranks, checks its health and sends Ready.
+7. ``QuarantinePolicy`` decides which hosts stay out. ``JoinWindow`` selects among the others, and ``SpareChecks`` has
+   the chosen spares check themselves again. The window closes once those have replied and no old rank can be running.
+
+Guarantees
+----------
+
+These parts keep the four guarantees of ``docs/restarts.md``:
+
+    Exit code 0          ``RoundCycle._confirm_exits``, with ``RollCaller``; ``RoundSignals`` after a forwarded signal
+    Exit status          ``Round.confirm``: an agent exits with 0 only once the controller confirms it
+    One world at a time  ``Barrier`` and its fences; on the host, ``RankPauser``, ``StopAgreement`` and the guardian
+    A world forms        ``select_hosts``, and ``RestartPolicy.invite_replacement`` for hosts that must wait
+
 Liveness
 --------
 

@@ -41,7 +41,7 @@ def describe_later_pass(trainer: Any, saved: Any, stamp: Stamp | None) -> str | 
     if not is_stream(saved) or (saved.epoch or 0) <= 1 or args.ignore_data_skip:
         return None
 
-    # A subclass can override this method to seek by itself.
+    # From transformers 5.25 on, a subclass can override this method to seek by itself.
     seek = getattr(trainer, "get_resumed_dataloader", None)
     if seek is not None and getattr(seek, "__module__", None) != "transformers.trainer":
         return None

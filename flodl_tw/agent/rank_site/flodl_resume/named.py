@@ -2,7 +2,8 @@
 
 The program gets the one that it names, even if that rewinds the job, because it may read files of its own from that
 path. The exception is a checkpoint in ``output_dir`` that this job has loaded before, and that Trainer has since
-deleted. Every further round would fail, so the job continues from the latest checkpoint that it has written.
+deleted. Every further round would fail, so the job continues from the latest checkpoint that it has written. A new
+launch, as by Kubernetes, is another job and fails. So does a tool that reads the path itself, as ms-swift does.
 """
 
 from __future__ import annotations

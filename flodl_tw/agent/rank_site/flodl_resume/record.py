@@ -23,7 +23,10 @@ class CannotResumeError(RuntimeError):
 
 
 class PermanentCannotResumeError(CannotResumeError):
-    """A world of the same size would refuse again. The controller recognizes this class by its name."""
+    """A world of the same size would refuse again. The controller recognizes this class by its name.
+
+    A program that exits with 1 while handling it still ends the job. Another exit code gets a restart.
+    """
 
 
 class FatalCannotResumeError(BaseException):

@@ -2,6 +2,9 @@
 
 Only the user may apply it. The program may read files of its own from that directory, or handle Trainer's error by
 deleting its newest checkpoint, so renaming or hiding the directory could lose a complete save.
+
+Rank 0 examines only its own disk, and a script that fails on its own files before ``train`` gets no warning. After the
+command, some scripts refuse an ``output_dir`` that has files but no checkpoint, and need a new one.
 """
 
 from __future__ import annotations
