@@ -111,6 +111,13 @@ class InnocentTests(OwnChoiceTestCase):
         # That evaluation has drawn random numbers, so the weights differ.
         self.assertEqual((result.status, result.steps), (0, list_steps(1, 20)), result.console)
 
+    def test_new_job_with_more_data_continues_a_finished_epoch_with_new_patience(self):
+        # The score is best at step 2, so the first job ends with a count of 1.
+        case = change(EARLY, max_steps=-1, num_train_epochs=1) | {"scores": [0, 0, 1, 0]}
+        self.assertEqual(self.launch(**case).steps, list_steps(1, 5))
+        result = self.launch(rows=40, **case)
+        self.assertEqual(result.steps, list_steps(6, 10), result.console)
+
     def test_subclass_that_overrules_early_stopping(self):
         result = self.assert_exact(11, features=["minimum-steps"], **EARLY)
         self.assertEqual(result.steps[-1], 14)

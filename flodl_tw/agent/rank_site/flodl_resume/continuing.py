@@ -138,7 +138,7 @@ class Continuation:
             return
         self._patience = self._find_patience()
         has_stopped_early = self._patience is not None and self._patience.has_ended_training
-        self._has_ended = has_stopped_early or positions.has_all_steps(self._trainer, self._saved)
+        self._has_ended = has_stopped_early or positions.has_all_steps(self._trainer, self._saved, is_own=self.is_own)
         if not self.is_own:
             return
 
@@ -153,8 +153,9 @@ class Continuation:
         """Return None if the user asks for more training than the checkpoint's, and so wants new patience."""
         args = self._trainer.args
         patience = Patience(args, self._saved, self._stamp)
-        continues_after_stop = patience.has_ended_training and not self.is_own
-        return None if continues_after_stop or positions.is_extended(args, self._saved) else patience
+        has_more_steps = self._trainer.state.max_steps > self._saved.max_steps
+        is_further_training = not self.is_own and (patience.has_ended_training or has_more_steps)
+        return None if is_further_training or positions.is_extended(args, self._saved) else patience
 
     def _check_unsaved(self, unsaved: UnsavedWeights | None) -> None:
         if unsaved is None or (self._has_ended and not unsaved.is_part_of_model):

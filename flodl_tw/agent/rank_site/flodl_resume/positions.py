@@ -73,10 +73,11 @@ def is_extended(args: Any, saved: Any) -> bool:
     return bool(math.ceil(args.num_train_epochs) > saved.num_train_epochs)
 
 
-def has_all_steps(trainer: Any, saved: Any) -> bool:
+def has_all_steps(trainer: Any, saved: Any, *, is_own: bool) -> bool:
     """Return whether the checkpoint has all the steps that the program asks for."""
     max_steps = trainer.state.max_steps
-    if trainer.args.max_steps > 0 or max_steps == saved.max_steps:
+    # Another job may have more data, in which case Trainer continues a finished epoch.
+    if trainer.args.max_steps > 0 or max_steps == saved.max_steps or not is_own:
         return bool(saved.global_step >= max_steps)
     # With another global batch size, the steps are not comparable.
     return bool((saved.epoch or 0) >= trainer.args.num_train_epochs - EPOCH_TOLERANCE)
