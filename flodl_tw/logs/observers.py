@@ -287,7 +287,12 @@ def _protect_new_file(descriptor: int) -> None:
     status = os.fstat(descriptor)
     started_at = proc.read_stat(os.getpid()).start_ticks / os.sysconf("SC_CLK_TCK")
     process_age = time.clock_gettime(time.CLOCK_BOOTTIME) - started_at
-    if not status.st_size and time.time() - status.st_mtime <= process_age:
+    is_new = not status.st_size and time.time() - status.st_mtime <= process_age
+
+    # A script may have created the file with a mode of its own just before it started twist with exec.
+    umask = os.umask(0o077)
+    os.umask(umask)
+    if is_new and stat.S_IMODE(status.st_mode) == 0o666 & ~umask:
         # Some file systems have no modes.
         with suppress(OSError):
             os.fchmod(descriptor, 0o600)

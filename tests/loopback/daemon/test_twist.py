@@ -75,9 +75,10 @@ class TwistTests(AgentTestCase):
     def test_new_log_file_is_private_and_an_older_one_keeps_its_mode(self) -> None:
         self.addCleanup(os.umask, os.umask(0o022))
         directory = self.create_temp_dir()
-        (directory / "older.log").touch(0o640)
-        os.utime(directory / "older.log", (0, 0))
-        for name, mode in (("new.log", 0o600), ("older.log", 0o640)):
+        for name, mode, modified_at in (("older.log", 0o644, 0), ("prepared.log", 0o640, 1 << 32)):
+            (directory / name).touch(mode)
+            os.utime(directory / name, (modified_at, modified_at))
+        for name, mode in (("new.log", 0o600), ("older.log", 0o644), ("prepared.log", 0o640)):
             path = directory / name
             self.start_twist("--log-format=text", twist=(f"--log-file={path}",))
             until(lambda path=path: "listening on" in read_text(path), "the first log lines")
