@@ -17,14 +17,16 @@ from flodl_tw.core.json_fields import Fields, ShapeError, decode_object
 from flodl_tw.core.sanitize import truncate
 from flodl_tw.core.status.notification import Notification
 from flodl_tw.core.status.report import Report
+from flodl_tw.core.status.report_text import list_last_stop_problems
 
 if TYPE_CHECKING:
     from flodl_tw.core.run.round import Round
 
 SEND_SECS: Final = 5.0
 MAX_RESULT_BYTES: Final = 128 << 10
-MAX_SUMMARY_CHARS: Final = 10_000
-"""Keeps the result within one datagram. In JSON, a character takes up to 12 bytes."""
+MAX_SUMMARY_CHARS: Final = 9_000
+MAX_STOP_PROBLEM_CHARS: Final = 1_000
+"""These two keep the result within one datagram. In JSON, a character takes up to 12 bytes."""
 _TAG_BYTES: Final = 32
 _DEPARTURES: Final = (FailureKind.HOST_LOST.value, FailureKind.PREEMPTED.value)
 
@@ -50,6 +52,8 @@ class Training:
     job_id: str | None = None
     summary: str = ""
     """The lines of the last notification."""
+    stop_problems: str = ""
+    """Those of them that name a save which the stop may have lost."""
 
     def with_notification(self, end: Notification) -> Training:
         return replace(self, job_id=end.job_id, summary=truncate("\n".join(end.lines), MAX_SUMMARY_CHARS))
@@ -65,6 +69,7 @@ def describe_training(report: Report, secs: float, round_: Round | None, status:
 
     return replace(
         training,
+        stop_problems=truncate("\n".join(list_last_stop_problems(report)), MAX_STOP_PROBLEM_CHARS),
         has_lost_host=any(last.kind in _DEPARTURES for last in report.rounds[-1:]),
         oom_host=next((member.host for member, has_oom_kill in round_.settled.items() if has_oom_kill), None),
         unsettled_host=next((member.host for member in round_.members if member not in round_.settled), None),
@@ -98,6 +103,7 @@ def decode_result(token: bytes, datagram: bytes) -> Training | None:
             unsettled_host=fields.get_optional("unsettled_host", fields.get_str),
             job_id=fields.get_optional("job_id", fields.get_str),
             summary=fields.get_str("summary"),
+            stop_problems=fields.get_str("stop_problems"),
         )
     except ShapeError:
         return None

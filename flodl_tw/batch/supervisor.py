@@ -262,9 +262,10 @@ class Supervisor:
         with suppress(defer.TimeoutError):
             await self._stop_signaled.wait().addTimeout(REQUEUE_SIGNAL_SECS, self.clock)
 
-        # At the time limit, the summary describes only the abort that this process has requested.
-        summary = [] if self._training is None or verdict is OUT_OF_TIME else self._training.summary.splitlines()
-        notify(self._create_notification(Occasion.RESTART, summary))
+        training = self._training or Training("")
+        # At the time limit, the rest of the summary describes only the abort that this process has requested.
+        summary = training.stop_problems if verdict is OUT_OF_TIME else training.summary
+        notify(self._create_notification(Occasion.RESTART, summary.splitlines()))
 
     async def _notify_end(self, notify: Callable[[Notification], None], status: int) -> None:
         # Slurm's signal can end the step before its answer to the requeue arrives.

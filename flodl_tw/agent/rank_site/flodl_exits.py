@@ -95,6 +95,7 @@ class _Recorder:
             self.discard()
 
     def confirm(self, number: int) -> None:
+        """Report a crash. A handler's ``sys.exit(0)`` prevents that, but its ``raise SystemExit(0)`` goes unseen."""
         if number == self._count and self._crash and self._is_running():
             flodl_errors.report_crash(self._error_file, self._crash)
 

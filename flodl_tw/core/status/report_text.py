@@ -117,6 +117,11 @@ def format_round(report: Report, entry: RoundReport) -> str:
     return f"{title} at {_format_time(report.began_at + entry.end)}, after {format_secs(entry.end - entry.start)}"
 
 
+def list_last_stop_problems(report: Report) -> list[str]:
+    """Return a line for each save that the stop of the last round may have lost."""
+    return [line for entry in report.rounds[-1:] for line in _list_stop_problems(entry)]
+
+
 def _list_stop_problems(entry: RoundReport) -> Iterator[str]:
     for failure in entry.stop_failures:
         yield describe_stop_failure(format_group(failure), failure.error, is_shared=not failure.ranks)

@@ -15,6 +15,17 @@ SECRET = "T0hooksecret"
 RECORD = '(echo "== $FLODL_TW_EVENT $FLODL_TW_JOB"; cat) >>"$HOME/notices"'
 CRASH_ONCE = "[ $TORCHELASTIC_RESTART_COUNT$RANK != 00 ] || { echo shard is empty >&2; exit 3; }"
 SLEEP = (*SH, "echo ready; exec sleep 600")
+FAILING_SAVE = """
+import signal, sys, time
+
+def save(*_):
+    raise OSError(28, "No space left on device")
+
+sys.excepthook = lambda *_: None
+signal.signal(signal.SIGTERM, save)
+print("ready")
+time.sleep(600)
+"""
 
 
 class NotifyTestCase(FailoverTestCase):
@@ -88,6 +99,16 @@ class LaunchTests(NotifyTestCase):
             self.assertEqual(job.wait(), 128 + number)
             self.assert_events(*["end"] * count)
             self.assertIn(f"received {number.name}", self.read_notices()[-1][2])
+
+    def test_end_names_a_failed_save(self):
+        (self.home / "train.py").write_text(FAILING_SAVE)
+        job = self.start_job("launch", "train.py")
+        job.wait_for_output(b"ready")
+        job.send_signal(signal.SIGTERM)
+        job.wait()
+
+        ((event, _, text),) = self.read_notices()
+        self.assertEqual((event, text.count("a checkpoint may be incomplete")), ("end", 1), text)
 
     def test_command_has_its_own_session_and_repeated_ctrl_c_ends_it(self):
         job = self.start_job("run", "-n1", "--notify=trap '' TERM; sleep 600 & echo $$ $! >pids; wait", "--", *SLEEP)

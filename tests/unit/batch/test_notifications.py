@@ -2,7 +2,7 @@
 
 from signal import SIGTERM, SIGUSR1
 
-from flodl_tw.batch.result import MAX_RESULT_BYTES, Training, decode_result, encode_result
+from flodl_tw.batch.result import MAX_RESULT_BYTES, MAX_STOP_PROBLEM_CHARS, Training, decode_result, encode_result
 from flodl_tw.batch.supervisor import REQUEUE_SIGNAL_SECS
 from flodl_tw.core.status.notification import Notification, Occasion
 from tests.unit.batch.supervision import SupervisorTestCase
@@ -49,6 +49,14 @@ class NotificationTests(SupervisorTestCase):
         self.wait(REQUEUE_SIGNAL_SECS)
         self.assert_sent(Occasion.RESTART, REQUEUE + "reached its time limit")
 
+    def test_time_limit_names_a_failed_save(self):
+        self.start()
+        self.supervisor.handle_signal(SIGUSR1)
+        self.wait(1)
+        self.finish("aborted", 1, stop_problems="rank 0 failed during the stop")
+        self.wait(REQUEUE_SIGNAL_SECS)
+        self.assert_sent(Occasion.RESTART, "rank 0 failed during the stop", REQUEUE + "reached its time limit")
+
     def test_requeue_during_a_save_is_notified_before_slurm_kills_the_job(self):
         self.start()
         self.supervisor.handle_signal(SIGUSR1)
@@ -71,5 +79,5 @@ class NotificationTests(SupervisorTestCase):
 
     def test_longest_summary_fits_in_the_result(self):
         end = Notification(Occasion.END, ("\U0001f600" * 1000,) * 48, "abc")
-        training = Training("failed").with_notification(end)
+        training = Training("failed", stop_problems="\U0001f600" * MAX_STOP_PROBLEM_CHARS).with_notification(end)
         self.assertEqual(decode_result(b"t", encode_result(b"t", training)[:MAX_RESULT_BYTES]), training)
