@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -54,7 +54,7 @@ class ControllerSettings:
     run: RunSettings = field(default_factory=RunSettings)
     token: bytes | None = field(default=None, repr=False)
     token_source: str | None = None
-    machine_token: bytes | None = field(default=None, repr=False)
+    machine_token: bytes | None = field(default=None, repr=False, kw_only=True)
     """A second token for joins, which the user's launchers on this machine have whatever their home directory is."""
     one_user: bool = False
     loopback_needs_token: bool = False
@@ -70,6 +70,7 @@ class ControllerSettings:
     after_run: AfterRun = AfterRun.HOLD
     max_pending: int = opt.MAX_PENDING.default
     max_pending_per_host: int = opt.MAX_PENDING_PER_HOST.default
+    _: KW_ONLY
     interface: str = ""
     port: int = DEFAULT_PORT
     port_file: Path | None = None

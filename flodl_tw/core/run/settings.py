@@ -92,9 +92,9 @@ class RunSettings:
     """The run ID that every host must report."""
     expected_hosts: int = 0
     """The number of hosts that a scheduler has started, if no others can join; otherwise 0."""
-    listed_hosts: tuple[str, ...] = ()
+    listed_hosts: tuple[str, ...] = field(default=(), kw_only=True)
     """The names in ``--hostfile``. Like ``node_list``, they only explain a wait."""
-    node_list: str = ""
+    node_list: str = field(default="", kw_only=True)
     """Slurm's list of the nodes, if one step started all of them."""
     first_host: str | None = None
     """The controller's own host. It is admitted first, and gets rank 0 unless ``--node-rank`` prevents that.
