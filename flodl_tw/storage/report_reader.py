@@ -12,9 +12,7 @@ from flodl_tw.config.shell_commands import hide_shell_commands
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.json_fields import Fields, decode_object
-from flodl_tw.core.run.events import RunEnded
 from flodl_tw.core.status.report import CUT_OFF, RUNNING, Report, infer_kind, read_secs
-from flodl_tw.core.status.report_builder import ReportBuilder
 from flodl_tw.core.status.report_update import apply_update
 from flodl_tw.core.status.stored_output import StoredOutput
 from flodl_tw.core.status.timeline import UNKNOWN
@@ -145,6 +143,8 @@ def read_job_output(directory: JobDirectory, job_id: str, warn: Callable[[str], 
 
 def _replay_if_ended(path: Path, warn: Callable[[str], None]) -> Report | None:
     """Return the report that the events show, or None if they are unreadable or do not mention the run's end."""
+    from flodl_tw.core.run.events import RunEnded
+
     with suppress(OSError, ValueError):
         # Searching is much faster than replaying, which matters in a list of many killed jobs.
         if RunEnded.NAME in read_text(path):
@@ -153,6 +153,9 @@ def _replay_if_ended(path: Path, warn: Callable[[str], None]) -> Report | None:
 
 
 def _replay_events(path: Path, warn: Callable[[str], None]) -> Report:
+    # Few commands replay events, and this import would slow all of them.
+    from flodl_tw.core.status.report_builder import ReportBuilder
+
     builder = None
     now = 0.0
     damaged = 0

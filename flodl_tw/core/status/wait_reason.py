@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from flodl_tw.core.formatting import format_count, format_duration, format_fraction
 from flodl_tw.core.membership.window_policy import StartMode, WindowSettings, WindowStatus, countdown
-from flodl_tw.core.run.round import Hold
 
 MAX_LISTED_HOSTS: Final = 4
 
@@ -88,13 +87,6 @@ def describe_closing(
         return WaitReason("overdue: the world forms as soon as quorum is met")
     condition = "with quorum already met" if ranks >= quorum else "if quorum is met by then"
     return WaitReason("closes in ", secs_left, f" s, {condition}")
-
-
-def explain_holds(holds: Collection[Hold]) -> str | None:
-    """Return what the assignments of a formed world are waiting for, if anything."""
-    if not holds:
-        return None
-    return "waiting for " + " and ".join(hold.value for hold in Hold if hold in holds)
 
 
 def _describe_barrier(obstacles: Obstacles) -> WaitReason | None:

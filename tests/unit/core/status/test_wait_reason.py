@@ -5,8 +5,8 @@ from __future__ import annotations
 import unittest
 
 from flodl_tw.core.membership.window_policy import StartMode, WindowSettings, WindowStatus
-from flodl_tw.core.run.round import Hold
-from flodl_tw.core.status.wait_reason import Obstacles, WaitReason, explain_holds, explain_wait
+from flodl_tw.core.run.round import Hold, explain_holds
+from flodl_tw.core.status.wait_reason import Obstacles, WaitReason, explain_wait
 
 AUTO = WindowSettings(min_rank_start=4)
 MANUAL = WindowSettings(min_rank_start=4, start_mode=StartMode.MANUAL)
