@@ -18,10 +18,10 @@ class DashboardTests(ProcessTestCase):
         return response.body.decode()
 
     def test_page_and_every_file_that_it_loads_are_served(self):
-        pending, served = set(re.findall(r"static/([\w.]+)", self.get("/", "text/html"))), set()
+        pending, served = set(re.findall(r"static/([\w.-]+)", self.get("/", "text/html"))), set()
         while pending:
             served.add(name := pending.pop())
-            pending |= set(re.findall(r'from "\./([\w.]+)"', self.get(f"/static/{name}"))) - served
+            pending |= set(re.findall(r'from "\./([\w.-]+)"', self.get(f"/static/{name}"))) - served
         self.assertLessEqual({"page.css", "page.js", "hosts.js"}, served)
 
     def test_data_routes_show_the_joined_host(self):
