@@ -276,7 +276,7 @@ def run_demo(shell: Shell, description: str, program: list[str]) -> None:
 
     explain("The controller exits with its run. Its report has this summary, then the details of each round.")
     has_steps = "examples/train.py" in program
-    shell.run_briefly("flodl-tw", "report", "--state-dir", "state", max_lines=6 if has_steps else 4)
+    shell.run_briefly("flodl-tw", "report", "--state-dir", "state", max_lines=7 if has_steps else 5)
     for host, agent in zip(HOSTS, agents, strict=True):
         if agent.returncode:
             raise DemoError(f"the job failed, and {host} exited with status {agent.returncode}")
