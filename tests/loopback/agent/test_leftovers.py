@@ -11,12 +11,12 @@ from flodl_tw.agent.workers.write_watcher import MIN_BYTES, read_counters
 from tests.loopback.agents import SH, AgentTestCase
 from tests.loopback.process import WAIT, alive, until
 
-# Each prints after the launcher has exited, and then creates a file.  usage: DIR
+# Each prints after the launcher has exited, and then creates a file.  usage: DIR PYTHON
 LEAVE_TWO = """
 late='echo $$$$ >"$0/$1.part"; mv "$0/$1.part" "$0/$1"; until [ -e "$0/go" ]; do sleep 0.1; done
 echo "$1 out" && echo "$1 err" >&2 && touch "$0/$1.saved"'
 sh -c "$late" "$0" child &
-setsid sh -c "$late" "$0" detached &
+"$1" -I -S -c 'import os, sys; os.setsid(); os.execvp("sh", sys.argv[1:])' sh -c "$late" "$0" detached &
 until [ -e "$0/child" ] && [ -e "$0/detached" ]; do sleep 0.1; done
 """
 DETACH = "import subprocess as s; print(s.Popen(['sleep', '600'], start_new_session=True, {}).pid)"
@@ -26,7 +26,8 @@ class LeftoverTests(AgentTestCase):
     def test_successful_job_names_its_leftovers_and_they_can_still_print(self):
         directory = self.create_temp_dir()
         self.addCleanup((directory / "go").touch)
-        launcher = self.command("launch", "--stop-grace=0", "--no-python", *SH, LEAVE_TWO, str(directory))
+        program = (*SH, LEAVE_TWO, str(directory), sys.executable)
+        launcher = self.command("launch", "--stop-grace=0", "--no-python", *program)
         pids = [int(self.wait_for_file(directory / name)) for name in ("child", "detached")]
         self.kill_on_cleanup(*pids)
 

@@ -87,7 +87,10 @@ class PrintingTests(UpdateTestCase, FailoverTestCase):
     def test_scroll_position_and_focus_stay(self):
         from selenium.webdriver import Keys
 
-        self.launch_job("--no-python", *SH, f"echo up; {PRINTER}")
+        # The job must outlast the abort below, because the page hides its buttons at the end.
+        flag = self.create_temp_dir() / "end"
+        linger = f"trap 'until [ -e {flag} ]; do sleep 0.1; done; exit 1' TERM"
+        self.launch_job("--no-python", *SH, f"{linger}; echo up; {PRINTER}")
         self.wait_for_text("119", "#output")
         position = "const e = document.querySelector('.tail'); return [e.scrollTop, e.scrollHeight - e.clientHeight]"
         self.assertAlmostEqual(*self.browser.run(position), delta=1)
@@ -102,9 +105,10 @@ class PrintingTests(UpdateTestCase, FailoverTestCase):
         self.wait_for_text("119", "#inspector")
         # This changes the row in the table.
         self.browser.run("return fetch('abort', {method: 'POST'}).then(() => null)")
-        self.wait_for_text("stopped", "#ranks")
+        self.wait_for_text("stopping", "#ranks")
         self.press(Keys.ESCAPE)
         self.assertTrue(self.browser.run("return document.activeElement === opener0"))
+        flag.touch()
 
     def test_open_log_continues_after_a_failover(self):
         state, port = self.create_temp_dir(), free_port()
