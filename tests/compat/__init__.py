@@ -29,6 +29,7 @@ RELEASES = {
     "685915c5": "0.12.1",
     "879366a8": "0.12.2",
     "926b72d8": "0.12.3",
+    "deb81bd2": "0.13.0",
 }
 """The version of each released commit, oldest first."""
 LAST_RELEASE = list(RELEASES)[-1]

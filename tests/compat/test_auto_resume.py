@@ -1,7 +1,12 @@
-"""The ``output_dir`` that a release's ``--auto-resume`` wrote. Checkpoints 5 and 10 are complete, and 15 is torn."""
+"""Each ``output_dir`` that a release's ``--auto-resume`` wrote.
+
+In ``auto-resume``, checkpoints 5 and 10 are complete, and 15 is torn. In ``stopped-training``, a stop has saved
+checkpoint 7 of a requeued Slurm job that groups its rows by length.
+"""
 
 from __future__ import annotations
 
+import base64
 import json
 import os
 import tempfile
@@ -21,6 +26,10 @@ RECORD_NAME = "_flodl_tw_resume.json"
 
 def read_values(directory: Path) -> set[str]:
     return set(flatten(json.loads((directory / RECORD_NAME).read_text()), exact=True))
+
+
+def read_state(checkpoint: Path) -> Any:
+    return json.loads((checkpoint / "trainer_state.json").read_text())
 
 
 def choose_step(directory: Path, **changes: Any) -> int:
@@ -63,6 +72,16 @@ class OutputDirTests(unittest.TestCase):
             records.write_record(str(target), record, 0)
             self.assertEqual(read_values(source) - read_values(target), set(), release)
 
+    def test_record_of_a_stop_keeps_every_value(self) -> None:
+        records = load(f"{PACKAGE}.record:")
+        for release in list_releases_since("0.13.0"):
+            source = DATA / release / "stopped-training" / "out"
+            record = records.read_record(str(source))
+            self.assertTrue(record.saves[7].is_extra, release)
+            target = Path(self.enterContext(tempfile.TemporaryDirectory()))
+            records.write_record(str(target), record, 0)
+            self.assertEqual(read_values(source) - read_values(target), set(), release)
+
     def test_last_complete_checkpoint_is_chosen_whatever_the_file_times(self) -> None:
         """Neither git nor a user's copy keeps modification times."""
         for version, directory in self.copy_directories():
@@ -81,3 +100,33 @@ class OutputDirTests(unittest.TestCase):
         for version, directory in self.copy_directories():
             with self.assertRaisesRegex(load(f"{PACKAGE}.record:CannotResumeError"), "learning_rate", msg=version):
                 choose_step(directory, learning_rate=0.5)
+
+
+class StampTests(unittest.TestCase):
+    def test_stamp_keeps_every_value(self) -> None:
+        for release in list_releases_since("0.13.0"):
+            for checkpoint in ("auto-resume/out/checkpoint-10", "stopped-training/out/checkpoint-7"):
+                state = read_state(DATA / release / checkpoint)
+                stored = dict(state["stateful_callbacks"]["flodl_tw"]["attributes"])
+                del stored["format"]
+                stamp = load(f"{PACKAGE}.stamps:read_stamp")(state)
+                self.assertIsNotNone(stamp, f"{release}/{checkpoint}")
+                self.assertEqual({name: getattr(stamp, name) for name in stored}, stored)
+
+    def test_only_a_grouped_training_has_a_generator_state(self) -> None:
+        read_stamp = load(f"{PACKAGE}.stamps:read_stamp")
+        for release in list_releases_since("0.13.0"):
+            plain = read_stamp(read_state(DATA / release / "auto-resume/out/checkpoint-10"))
+            grouped = read_stamp(read_state(DATA / release / "stopped-training/out/checkpoint-7"))
+            self.assertIsNone(plain.generator_state, release)
+            self.assertTrue(base64.b64decode(grouped.generator_state, validate=True), release)
+
+    def test_stamp_is_recognized_after_a_restart_or_a_requeue(self) -> None:
+        job = load(f"{PACKAGE}.job:Job")
+        for release in list_releases_since("0.13.0"):
+            state = read_state(DATA / release / "stopped-training/out/checkpoint-7")
+            stamp = load(f"{PACKAGE}.stamps:read_stamp")(state)
+            self.assertTrue(stamp.is_from_interrupted(job(stamp.job, round=1), 0), release)
+            self.assertTrue(stamp.is_from_interrupted(job("new-job", slurm_job="7", requeues=2), 0), release)
+            self.assertFalse(stamp.is_from_interrupted(job("new-job", slurm_job="7", requeues=1), 0), release)
+            self.assertFalse(stamp.is_from_interrupted(job("new-job", slurm_job="8", requeues=2), 0), release)
