@@ -4,8 +4,11 @@ import ctypes
 
 CUDA_ECC = 214
 CUDA_ILLEGAL_ADDRESS = 700
+CUDA_ASSERT = 710
 CUDA_LAUNCH_FAILURE = 719
+NCCL_CUDA_ERROR = 1
 NCCL_SYSTEM_ERROR = 2
+NCCL_INVALID_USAGE = 5
 NCCL_REMOTE_ERROR = 6
 
 _library = ctypes.CDLL(None)
@@ -21,9 +24,19 @@ def set_cuda_error(code):
     _library.sim_set_cuda_error(code)
 
 
-def set_nccl_error(code):
-    """Set the asynchronous error of every communicator in this process."""
-    _library.sim_set_nccl_error(code)
+def enqueue_fault(code):
+    """Set that error once the device has finished its earlier kernels, as a faulty kernel does."""
+    _library.sim_enqueue_fault(code)
+
+
+def set_nccl_error(code, reason=""):
+    """Set the asynchronous error of every communicator in this process, and the text that NCCL gives for it."""
+    _library.sim_set_nccl_error(code, reason.encode())
+
+
+def hang_driver():
+    """Block every later event query."""
+    _library.sim_hang_driver()
 
 
 def is_initialized():
