@@ -3,6 +3,7 @@
 Read ``failure.py`` first, and then ``cause.py``. Evidence becomes a message in these steps:
 
 1. On the agent, ``stderr.py`` and ``exit_record.py`` turn what a rank has written into a ``RankError``.
+   ``native_errors.py`` reads torch's C++ log for them, and ``kernel_faults.py`` explains a failed GPU kernel.
 2. ``signatures.py`` maps that error's text to symptoms, such as a lost peer. The rules decide from those, so a new
    wording in torch or NCCL needs only a row in ``SIGNATURES``.
 3. On the controller, ``cause.py`` passes each ``RunFailure`` through its ``RULES``, and the result is the round's

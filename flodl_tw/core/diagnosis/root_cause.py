@@ -36,8 +36,9 @@ def is_provisional(failure: RunFailure) -> bool:
 
 
 def is_unexplained_abort(failure: RunFailure) -> bool:
-    """Return whether a rank aborted without a recognized error, as NCCL's watchdog may make a waiting rank do."""
-    return failure.exit_code == -SIGABRT and (failure.raised is None or Symptom.NO_EXCEPTION in failure.symptoms)
+    """Return whether a rank aborted without an error of its own, as NCCL's watchdog may make a waiting rank do."""
+    is_unclear = failure.raised is None or bool(failure.symptoms & {Symptom.NO_EXCEPTION, Symptom.STUCK_WATCHDOG})
+    return failure.exit_code == -SIGABRT and is_unclear
 
 
 def is_stop_signal(failure: RunFailure) -> bool:

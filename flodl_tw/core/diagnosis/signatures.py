@@ -35,6 +35,10 @@ class Symptom(Enum):
     """NCCL's watchdog has logged the reason."""
     DEVICE = auto()
     """The rank's own GPU failed, even if NCCL's watchdog reports it."""
+    KERNEL_FAULT = auto()
+    """A kernel failed, so every later call that uses the GPU fails too."""
+    STUCK_WATCHDOG = auto()
+    """A call of CUDA blocked NCCL's watchdog. The driver may have hung, or the call may have waited for a peer."""
     OUT_OF_MEMORY = auto()
     INVALID_DEVICE = auto()
     WRITE_FAILED = auto()
@@ -65,10 +69,16 @@ class Signature(NamedTuple):
 
     symptom: Symptom
     pattern: str
+    unless: Symptom | None = None
+    """A symptom that explains the same text better."""
 
 
-# The texts of torch, Gloo and NCCL's process groups were checked against torch 2.6 and 2.16. Those of the NCCL, CUDA
-# and HIP libraries themselves have not been checked against a release.
+_KERNEL_FAULT: Final = (
+    r"unspecified launch failure|device-side assert|illegal (memory access|instruction) was encountered"
+    r"|launch timed out and was"
+)
+# The texts of torch, Gloo and NCCL's process groups were checked against torch 2.6 and 2.16, and NCCL's own against
+# 2.28. Those of the CUDA and HIP libraries have not been checked against a release.
 SIGNATURES: Final = (
     Signature(Symptom.LOST_PEER, r"gloo.*(Connection (closed|reset|refused)|Broken pipe|Socket closed)"),
     Signature(Symptom.LOST_PEER, r"gloo.*((Read|Write) error|Timed out|timeout)"),
@@ -86,28 +96,39 @@ SIGNATURES: Final = (
     Signature(Symptom.LOST_PEER, r"retrieving ncclUniqueId"),
     Signature(Symptom.TIMEOUT, r"timed out|timeout"),
     Signature(Symptom.NETWORK, r"ncclSystemError|unhandled system error"),
-    Signature(Symptom.NETWORK, r"initialize NCCL communicator"),
+    Signature(Symptom.NETWORK, r"initialize NCCL communicator", unless=Symptom.OUT_OF_MEMORY),
     Signature(Symptom.MISMATCH, r"op\.preamble\.length <= op\.nbytes|Received data size doesn't match"),
-    Signature(Symptom.MISMATCH, r"Detected mismatch between collectives|Message truncated ?: received"),
+    Signature(Symptom.MISMATCH, r"Detected mismatch between collectives"),
+    Signature(Symptom.MISMATCH, r"Message truncated ?: receiv(ed|ing)|collective mismatch error"),
     Signature(Symptom.MISMATCH, r"DDP expects same model|appears not to match (sizes|strides) of the same param"),
     Signature(Symptom.GLOO_CONNECT, r"connectFullMesh|Unable to find address for|gloo.*\b(connect|refused)\b"),
     Signature(Symptom.NCCL_CONNECT, r"nccl(System|Remote|Internal)Error|no socket interface|socket\w*Connect"),
-    Signature(Symptom.NCCL_CONNECT, r"NCCL unique ID|initialize NCCL communicator"),
+    Signature(Symptom.NCCL_CONNECT, r"NCCL unique ID|initialize NCCL communicator", unless=Symptom.OUT_OF_MEMORY),
     Signature(Symptom.STORE_TLS, r"Is TLS enabled on the peer\?|Server requires TLS\. Set tls_cert"),
     Signature(Symptom.COMMUNICATOR_ABORTED, r"NCCL communicator was aborted"),
-    Signature(Symptom.DEVICE, r"(CUDA|HIP) error: "),
-    Signature(Symptom.DEVICE, r"CUDA (driver|unknown) error|\bCUDA_ERROR_|CUDNN_STATUS_|ncclUnhandledCudaError"),
-    Signature(Symptom.DEVICE, r"Error \[(CUDA|HIP)\]|\b(cuda|hip)Error[A-Z]|CUBLAS_STATUS_|\b(CUDA|HIP) failure"),
+    Signature(Symptom.STUCK_WATCHDOG, r"watchdog got stuck"),
+    # These texts say only that a call has failed.
+    Signature(Symptom.DEVICE, r"(CUDA|HIP) (error: |failure)|Error \[(CUDA|HIP)\]", unless=Symptom.OUT_OF_MEMORY),
+    Signature(Symptom.DEVICE, r"CUDA (driver|unknown) error|\bCUDA_ERROR_", unless=Symptom.OUT_OF_MEMORY),
+    Signature(Symptom.DEVICE, r"\b(cuda|hip)Error[A-Z]|CU(BLAS|DNN)_STATUS_", unless=Symptom.OUT_OF_MEMORY),
+    Signature(Symptom.DEVICE, r"unhandled ?cuda ?error", unless=Symptom.OUT_OF_MEMORY),
     Signature(Symptom.DEVICE, r"No (CUDA|HIP) GPUs are available|CUDA driver initialization failed"),
     # Each library adds its own prefix to the texts of cudaGetErrorString().
-    Signature(Symptom.DEVICE, r"unspecified launch failure|uncorrectable (ECC|NVLink) error|device-side assert"),
-    Signature(Symptom.DEVICE, r"illegal (memory access|instruction) was encountered|launch timed out and was"),
+    Signature(Symptom.DEVICE, r"uncorrectable (ECC|NVLink) error"),
     Signature(Symptom.DEVICE, r"CUDA-capable device|Invalid access of peer GPU memory"),
+    Signature(Symptom.DEVICE, _KERNEL_FAULT),
+    Signature(Symptom.KERNEL_FAULT, _KERNEL_FAULT),
+    Signature(Symptom.KERNEL_FAULT, r"CUDA.*misaligned address|CU(BLAS|DNN)_STATUS_EXECUTION_FAILED"),
+    Signature(Symptom.OUT_OF_MEMORY, r"(CUDA|HIP)( (driver )?error:|\]:| failure( [0-9]+)?)? '?out of memory"),
+    Signature(Symptom.OUT_OF_MEMORY, r"\b(torch|cuda|cuda\.memory)\.OutOfMemoryError"),
+    Signature(Symptom.OUT_OF_MEMORY, r"CUDA_ERROR_OUT_OF_MEMORY|cudaErrorMemoryAllocation|hipErrorOutOfMemory"),
+    # After a kernel's fault, these allocations fail too.
+    Signature(Symptom.OUT_OF_MEMORY, r"Failed to CUDA [cm]alloc", unless=Symptom.KERNEL_FAULT),
+    Signature(Symptom.OUT_OF_MEMORY, r"\bCU[A-Z_]+_(ALLOC|DEVICE_ALLOCATION)_FAILED", unless=Symptom.KERNEL_FAULT),
     Signature(Symptom.WRITE_FAILED, r"No space left|unexpected pos [0-9]|PytorchStreamWriter failed|^bus error: "),
     Signature(Symptom.WRITE_FAILED, r"unable to write to file|iostream error|signal: Bus error|and 0 written"),
     Signature(Symptom.STORAGE_FAILED, r"Input/output error|Stale file handle|Read-only file system"),
     Signature(Symptom.DEAD_WORKER, r"DataLoader worker .*(is killed by signal|exited unexpectedly)"),
-    Signature(Symptom.OUT_OF_MEMORY, r"CUDA( error:|\]:)? out of memory"),
     Signature(Symptom.INVALID_DEVICE, r"invalid device ordinal|Duplicate GPU detected|ranks .*the same GPU"),
     Signature(Symptom.SUBPROCESS, r"^[\w.]*(CalledProcessError|BrokenProcessPool|ProcessExitedException): "),
     # These types are part of the wire protocol.
@@ -142,4 +163,6 @@ def classify(error: RankError) -> frozenset[Symptom]:
 
 @lru_cache(maxsize=256)
 def _classify_text(text: str) -> frozenset[Symptom]:
-    return frozenset(symptom for symptom, pattern in SIGNATURES if re.search(pattern, text, re.IGNORECASE))
+    matches = [signature for signature in SIGNATURES if re.search(signature.pattern, text, re.IGNORECASE)]
+    found = {signature.symptom for signature in matches}
+    return frozenset(signature.symptom for signature in matches if signature.unless not in found)
