@@ -186,9 +186,10 @@ class Controller:
             self.reporter.record_stop_failure(failed)
 
     def record_steps(self, member: Member, report: StepReport) -> None:
-        """Add the latest round's steps to the report. Ignore them unless the host has rank 0."""
+        """Record the latest round's steps. Ignore them unless the host has rank 0."""
         round_ = self.run.latest_round
         if round_ is not None and 0 in round_.members.get(member, ()):
+            self.run.record_step(report.round, report.step)
             self.reporter.record_steps(report, self.clock.seconds())
 
     def _report_event(self, events: Sequence[Event]) -> None:

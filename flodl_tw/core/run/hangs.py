@@ -166,27 +166,37 @@ class HangDetector:
             return self._locator.record(member, message, now)
         return not self.is_hang_declared and self._record_report(member, message, now)
 
-    def _record_report(self, member: Member, report: ProgressReport, now: float) -> bool:
+    def record_step(self, step: int) -> None:
+        """Apply the step that the program has reported, which ends the pause if it has advanced."""
+        pause = self._progress.pause_secs
+        if not self.is_hang_declared and self._progress.record_step(step):
+            self._end_pause(pause)
+
+    def _end_pause(self, secs: float) -> None:
         progress = self._progress
         stall = self.stall
-        pause = self._progress.pause_secs
-        is_new_tick = progress.record(member, report, now)
+        self._locator.cancel()
+        self._found = None
+        self._exiting_since = None
+        self.is_exit_blocked = False
 
-        # A collective ends the pause. Its snapshot is kept for _diagnose_previous_pause.
+        # The pause's snapshot is kept for _diagnose_previous_pause.
+        if self._snapshot is not None:
+            self._previous_pause = self._snapshot._replace(pause_secs=secs)
+            self._previous_pause_ended_at = progress.elapsed_secs
+            self._snapshot = None
+        self._early_query_secs = max(MIN_TORCH_TIMEOUT_SECS, progress.longest_pause_secs + 1)
+
+        if stall is not None:
+            if not self._round.is_examined:
+                self._round.faults = []
+            self._publish(ProgressResumed(round(secs)))
+
+    def _record_report(self, member: Member, report: ProgressReport, now: float) -> bool:
+        pause = self._progress.pause_secs
+        is_new_tick = self._progress.record(member, report, now)
         if report.collectives:
-            self._locator.cancel()
-            self._found = None
-            self._exiting_since = None
-            self.is_exit_blocked = False
-            if self._snapshot is not None:
-                self._previous_pause = self._snapshot._replace(pause_secs=pause)
-                self._previous_pause_ended_at = progress.elapsed_secs
-                self._snapshot = None
-            self._early_query_secs = max(MIN_TORCH_TIMEOUT_SECS, progress.longest_pause_secs + 1)
-            if stall is not None:
-                if not self._round.is_examined:
-                    self._round.faults = []
-                self._publish(ProgressResumed(round(pause)))
+            self._end_pause(pause)
 
         if is_new_tick:
             self._examined_ranks = 0
@@ -206,7 +216,9 @@ class HangDetector:
         is_unreported = self._found is None
         is_watching_exit = not progress.monitored_ranks and not self.is_exit_blocked
 
-        if self._has_timed_out() or (is_unreported and self._has_stalled(self._settings.stall_secs)):
+        if self._has_timed_out():
+            self._locate(now, Purpose.TIMEOUT)
+        elif is_unreported and self._has_stalled(self._settings.stall_secs):
             self._locate(now, Purpose.STALL)
         elif is_unreported and self._has_stalled(self._early_query_secs):
             # torch's own timeout may end the ranks before a stall is reported. Doubling keeps these queries rare.
@@ -257,7 +269,7 @@ class HangDetector:
             self._refresh(snapshot)
             self._check_exit(snapshot)
         # Once the hosts are examined, the round has already failed.
-        elif query.purpose is Purpose.STALL and not self._round.is_examined:
+        elif query.purpose in (Purpose.STALL, Purpose.TIMEOUT) and not self._round.is_examined:
             self._check_stall(snapshot, now)
         # Ranks that are exiting after torch's timeout no longer show what they waited for.
         elif self._snapshot is None or all(sample.probe != FINISHED for sample in samples.values()):

@@ -1,9 +1,10 @@
-"""The contents of ``FLODL_TW_STEP_FILE``, and what its changes show. They are only displayed.
+"""The contents of ``FLODL_TW_STEP_FILE``, and what its changes show.
 
 The values travel through these modules:
 
     agent/round/step_reporter.py  reads the file on rank 0's host
     core/wire/steps.py            carries them to the controller
+    core/diagnosis/progress.py    ends the current pause if the step has advanced
     core/status/steps.py          stores them in the report, and counts the repeated steps
     core/status/step_text.py      formats them
 """

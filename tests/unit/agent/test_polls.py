@@ -7,6 +7,7 @@ from unittest import TestCase, skipIf
 from unittest.mock import Mock, patch
 
 from flodl_tw.agent.rank_site import flodl_snapshot, flodl_threads, flodl_torch_state
+from flodl_tw.agent.rank_site.flodl_main_thread import COMPUTING, SPINNING
 from flodl_tw.agent.rank_site.flodl_probe import Probe
 from flodl_tw.agent.rank_site.flodl_stacks import Snapshot, Stack
 from flodl_tw.agent.rank_site.flodl_threads import MAX_SETUP_POLLS, ActivityMeter, BatchMeter
@@ -20,6 +21,7 @@ class UnconnectedProbe(Probe):
         self._main_thread = threading.get_ident()
         self._activity = ActivityMeter(self._main_thread)
         self._batches = BatchMeter()
+        self._main_meter = Mock(poll=Mock(return_value=""))
         self._counters = []
         self._operations = []
         self._guard = Mock(can_read=lambda: True)
@@ -130,6 +132,29 @@ class PollTests(TestCase):
         self.operations.return_value = ["2"], False
         self.poll()
         self.assertEqual(recorder.call_count, 2)
+
+    def test_main_thread_shows_what_the_status_of_the_recorder_cannot(self):
+        self.probe._activity = None
+        for activity, is_unfinished, expected in (
+            ("", False, set()),
+            ("", True, {"waiting"}),
+            (SPINNING, False, {"waiting"}),
+            (SPINNING, True, {"waiting", "collective"}),
+            (COMPUTING, False, {"computing"}),
+            (COMPUTING, True, {"waiting", "computing"}),
+        ):
+            self.probe._main_meter.poll.return_value = activity
+            self.operations.return_value = ["1"], is_unfinished
+            flags = set(self.probe._read_counters()[1].split())
+            self.assertEqual(flags & {"waiting", "collective", "computing"}, expected, (activity, is_unfinished))
+
+    def test_main_thread_is_judged_only_in_a_pause_of_a_gpu_rank(self):
+        meter = self.probe._main_meter = Mock()
+        self.groups.return_value = ["0/0", "2"], True
+        self.poll()
+        self.groups.return_value = ["0/0", "2"], False
+        self.poll()
+        self.assertEqual((meter.reset.call_count, meter.poll.call_count), (1, 0))
 
     def read_flags(self, enqueued, *, is_unfinished=False):
         self.operations.return_value = enqueued, is_unfinished

@@ -20,14 +20,18 @@ CHANGING = SimpleNamespace(can_read=lambda: False)
 BLOCKING_STATUS = {"last_enqueued_collective": "-1", "last_completed_collective": "-1"}
 
 
-def make_entry(name, sizes=(2, 4), *, is_p2p=False):
+def make_entry(name, sizes=(2, 4), *, is_p2p=False, numbers=(7, 0), is_finished=False):
     return {
         "profiling_name": f"nccl:{name}",
+        "pg_id": 0,
         "process_group": ["1", "undefined"],
-        "collective_seq_id": 7,
+        "collective_seq_id": numbers[0],
+        "p2p_seq_id": numbers[1],
         "is_p2p": is_p2p,
         "input_sizes": [sizes],
         "input_dtypes": ["Float"],
+        "state": "completed" if is_finished else "scheduled",
+        "retired": is_finished,
     }
 
 
@@ -47,7 +51,8 @@ class RecorderTests(TestCase):
 
     def dump(self, includes_entries, only_active):
         self.entry_reads += includes_entries
-        return json.dumps({"pg_status": self.status, "entries": self.entries if includes_entries else []})
+        entries = [entry for entry in self.entries if not (only_active and entry["state"] == "completed")]
+        return json.dumps({"pg_status": self.status, "entries": entries if includes_entries else []})
 
     def test_oldest_collective_is_described_by_what_must_match(self):
         for entry, text in (
@@ -55,13 +60,31 @@ class RecorderTests(TestCase):
             (make_entry("broadcast", ()), "broadcast of 1 x Float"),
             (make_entry("all_to_all"), "all_to_all"),
         ):
-            self.entries = [entry, make_entry("reduce")]
+            self.entries = [entry, make_entry("reduce", numbers=(8, 0))]
             self.assertEqual(read_oldest_collective(), ["1/2/7", "2", text, "2", "3"])
 
     def test_rank_that_waits_in_a_transfer_has_no_collective_to_compare(self):
-        for entry in (make_entry("send 0->1", is_p2p=True), make_entry("coalesced")):
-            self.entries = [entry, make_entry("all_reduce")]
+        send = make_entry("send 0->1", is_p2p=True)
+        for entries, text in (([send], "send"), ([send, make_entry("coalesced")], "batch of operations")):
+            self.entries = [*entries, make_entry("all_reduce", numbers=(8, 0))]
+            self.assertEqual(read_oldest_collective(), ["", "0", text])
+
+    def test_members_of_a_finished_batch_are_finished(self):
+        transfers = [make_entry(name, is_p2p=True, numbers=(6, 0)) for name in ("send 0->1", "recv 0<-1")]
+        broadcasts = [make_entry("_broadcast_oop", numbers=(6, 0))] * 2
+        for members, name in ((transfers, "coalesced"), (broadcasts, "ALLGATHER_coalesced")):
+            self.entries = [*members, make_entry(name, numbers=(6, 0), is_finished=True)]
             self.assertEqual(read_oldest_collective(), [])
+            self.entries.append(make_entry("all_reduce"))
+            self.assertEqual(read_oldest_collective()[:3], ["1/2/7", "2", "all_reduce of 8 x Float"])
+
+    def test_receive_stays_unfinished_after_later_operations_have_finished(self):
+        self.entries = [
+            make_entry("recv 0<-1", is_p2p=True, numbers=(6, 1)),
+            make_entry("send 0->2", is_p2p=True, numbers=(6, 2), is_finished=True),
+            make_entry("all_reduce", numbers=(7, 2), is_finished=True),
+        ]
+        self.assertEqual(read_oldest_collective(), ["", "0", "recv"])
 
     def test_entries_are_never_read_if_a_group_has_blocking_waits(self):
         self.status["1"] = BLOCKING_STATUS
@@ -144,7 +167,7 @@ class GroupTests(TestCase):
 
     def test_collective_that_raised_is_not_the_oldest_once_a_later_one_has_completed(self):
         self.dump["entries"] = [
-            make_entry("all_gather") | {"pg_id": 4, "op_id": 5},
+            make_entry("all_gather", numbers=(6, 0)) | {"pg_id": 4, "op_id": 5},
             make_entry("broadcast") | {"pg_id": 4, "op_id": 7},
         ]
         self.assertEqual(read_oldest_collective()[2], "broadcast of 8 x Float")
