@@ -34,7 +34,7 @@ SMOKE_BENCHMARKS := $(filter-out $(if $(filter 1,$(FULL)),,$(SLOW_BENCHMARKS)),$
 # `make help` lists these first.
 COMMON := demo unit check test test-portable test-full docs clean
 
-.PHONY: help unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos stress network nccl differential frameworks slurm apptainer kubernetes ssh diagnosis diagnosis-ci diagnosis-pythons demo docs check peers torch-env framework-env resume-env torch torch-versions trainer-versions environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
+.PHONY: help unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos stress network nccl gpu gpu-stand-ins differential frameworks slurm apptainer kubernetes ssh diagnosis diagnosis-ci diagnosis-pythons demo docs check peers torch-env framework-env resume-env torch torch-versions trainer-versions environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
 
 ## Run the tests that need no processes or sockets (the default).
 unit: $(VENV)/ready
@@ -117,6 +117,17 @@ network: torch-env
 # Needs gcc.
 nccl: torch-env
 	NCCL_TESTS=1 $(PYTEST) -n 2 tests/real/nccl
+
+## Check the product on this machine's NVIDIA GPU, with the torch of PYTHON. CASES="hang-* crash-*" selects some.
+# That Python needs flodl-tw's dependencies. This target downloads nothing, and keeps the jobs' output in gpu-results.
+gpu:
+	$(CHECK_PYTHON)
+	set -f; $(PYTHON) -m tools.gpu $(CASES)
+
+## Run the cases of `make gpu` on the simulated device and with Gloo.
+# Needs what torch-env needs. Many cases wait for a timeout, so they get a third worker.
+gpu-stand-ins: $(VENV)/ready
+	set -f; $(BIN)/python -m tools.gpu --stand-ins --jobs 3 $(CASES)
 
 ## Compare the same jobs under real torchrun and under `flodl-tw launch`. FULL=1 adds torch 2.6 and more outages.
 # Needs nftables and network namespaces. The outages mostly wait, so they get a third worker.
@@ -297,7 +308,7 @@ audit: $(VENV)/ready
 
 ## Remove .venv, dist and the checkout's test and lint caches.
 clean:
-	rm -rf $(VENV) dist _trial_temp* .coverage .pytest_cache .mypy_cache .ruff_cache
+	rm -rf $(VENV) dist gpu-results _trial_temp* .coverage .pytest_cache .mypy_cache .ruff_cache
 
 ## List the targets.
 # A target's summary is the line above it that starts with ##.

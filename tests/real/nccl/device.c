@@ -56,6 +56,7 @@ typedef struct {
     UniqueId id;
     int rank, size, splits;
     _Atomic int is_aborted;
+    _Atomic int captured; /* The number of its operations in graphs that have not been destroyed. */
     Shared *shared;
     Chunk *chunks; /* By rank. They follow the counters in the file, but only if collectives move data. */
 } Comm;
@@ -225,6 +226,7 @@ static int synchronize_device(void) {
 static int add_to_graph(Graph *graph, Operation operation) {
     if (graph->size == GRAPH_SIZE) return CUDA_NO_MEMORY;
     graph->operations[graph->size++] = operation;
+    if (operation.comm) operation.comm->captured++;
     return 0;
 }
 
@@ -391,9 +393,15 @@ int cudaThreadExchangeStreamCaptureMode(int *mode) {
 int cudaGraphGetNodes(Graph *graph, void *nodes, size_t *count) { *count = graph->size; return 0; }
 int cudaGraphInstantiateWithFlags(Graph **executable, Graph *graph) { *executable = graph; return 0; }
 NO_OP(cudaGraphDestroy)
-NO_OP(cudaGraphExecDestroy)
 NO_OP(cudaUserObjectCreate)
 NO_OP(cudaGraphRetainUserObject)
+
+int cudaGraphExecDestroy(Graph *graph) {
+    for (int index = 0; index < graph->size; index++) {
+        if (graph->operations[index].comm) graph->operations[index].comm->captured--;
+    }
+    return 0;
+}
 
 int cudaGraphLaunch(Graph *graph, Stream *stream) {
     for (int index = 0; index < graph->size; index++) enqueue(stream, graph->operations[index]);
@@ -493,7 +501,7 @@ int ncclCommCount(Comm *comm, int *size) { *size = comm->size; return 0; }
 int ncclCommUserRank(Comm *comm, int *rank) { *rank = comm->rank; return 0; }
 int ncclCommAbort(Comm *comm) { comm->is_aborted = 1; return 0; }
 int ncclCommFinalize(void) { return synchronize_device(); }
-NO_OP(ncclCommDestroy)
+int ncclCommDestroy(Comm *comm) { while (comm->captured) usleep(POLL_MICROSECONDS); return 0; }
 NO_OP(ncclCommRegister)
 NO_OP(ncclCommDeregister)
 
