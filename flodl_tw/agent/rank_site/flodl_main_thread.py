@@ -3,7 +3,7 @@
 Both use a whole core at the same line, such as ``loss.item()``, but only the first returns to Python. The interpreter
 shows that by running a *pending call*, which it does only in the main thread, between two bytecodes. Unlike a signal,
 such a call interrupts no system call. Ours is ``PySet_Clear``, so it runs no Python code, cannot fail, and frees
-nothing. At most one is queued, which leaves the other 31 places in the queue to the program.
+nothing. At most one is queued, because the program shares the small queue.
 
 The tests are in ``tests/unit/agent/test_main_thread.py``.
 """

@@ -22,7 +22,7 @@ from tools.torch_env import CACHE
 PROGRAMS = Path(__file__).resolve().with_name("programs")
 WITHOUT_TORCH = (
     *("finalizers", "threads", "coroutines", "lifetimes", "handlers"),
-    *("futures", "settings", "toggles", "hooks", "forks", "exits", "batches", "tracers"),
+    *("futures", "settings", "toggles", "hooks", "forks", "exits", "batches", "tracers", "waits"),
 )
 WITH_TORCH = ("groups", "nccl", "loaders", "skips", "compiler", "checkpoints")
 VERSIONS = (PYTHONS["lowest"], "3.11.7", "3.12.1", PYTHONS["newest"])

@@ -1,6 +1,7 @@
 """Healthy programs that are sensitive to another thread's reading their frames. Must run on Python 3.6."""
 
 import asyncio
+import ctypes
 import gc
 import itertools
 import os
@@ -9,6 +10,7 @@ import sys
 import threading
 import time
 import weakref
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from types import SimpleNamespace
@@ -17,6 +19,7 @@ from harness import nest, pause, require, run
 
 NAME = sys.argv[1]
 world = SimpleNamespace(pg_names={}, pg_group_ranks={})
+verdicts = set()
 
 
 class Tensor:
@@ -39,6 +42,10 @@ class PausedGroup:
 
     def _get_sequence_number_for_group(self):
         return 1
+
+
+class ProcessGroupNCCL(PausedGroup):
+    """With this name, the probe queues pending calls for the main thread."""
 
 
 def define(file, source):
@@ -273,6 +280,34 @@ def tracers():
         yield
 
 
+def waits():
+    """Alternate between Python and a busy native call, as a GPU rank does, while a thread queues calls of its own."""
+    add_call = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.py_object)(
+        ("Py_AddPendingCall", ctypes.pythonapi)
+    )
+    clear = ctypes.cast(ctypes.pythonapi.PySet_Clear, ctypes.c_void_p)
+    meter = sys.modules["flodl_main_thread"].MainThreadMeter
+    measure = meter._measure
+
+    def record_verdict(self):
+        verdict = measure(self)
+        verdicts.add(verdict)
+        return verdict
+
+    meter._measure = record_verdict
+
+    data = os.urandom(1 << 16)
+    pool = ThreadPoolExecutor(1)
+    while True:
+        marks = [{None} for _ in range(30)]
+        adding = pool.submit(list, (add_call(clear, mark) for mark in marks))
+        zlib.compress(data)
+        require(not any(adding.result()), "the probe has filled the queue of pending calls")
+        while any(marks):
+            pause()
+        yield
+
+
 def audit(event, arguments, sleep=time.sleep, get_threshold=gc.get_threshold, require=require):
     """Let the program run during a read. filelock installs a hook too."""
     require(get_threshold()[0] < 1 << 30, "changed settings during an audit hook")
@@ -286,11 +321,15 @@ def can_audit():
 
 
 def change_conditions(heartbeats):
-    # The probe reads different things with and without a process group.
-    world.pg_names = {PausedGroup(): "0"} if heartbeats % 4 else {}
+    # The probe reads different things without a process group, with one, and with one on a GPU.
+    kind = ProcessGroupNCCL if NAME == "waits" else (None, PausedGroup, ProcessGroupNCCL, PausedGroup)[heartbeats % 4]
+    world.pg_names = {kind(): "0"} if kind else {}
     if heartbeats in (30, 45) and can_audit():
         sys.addaudithook(audit)
 
 
 sys.modules["torch.distributed.distributed_c10d"] = SimpleNamespace(_world=world)
+# The probe would otherwise skip most of a poll, because the groups keep changing.
+sys.modules["flodl_torch_state"].SETTLE_SECS = 0
 run(globals()[NAME](), change_conditions)
+require(NAME != "waits" or any(verdicts) or sys.version_info < (3, 9), "the probe never judged the main thread")
