@@ -21,7 +21,6 @@ from flodl_tw.core.json_fields import encode_json
 from flodl_tw.core.wire.framing import JOIN_MAGIC, ZERO_KEY
 from flodl_tw.core.wire.messages import Accept, WorldFormed, encode_join
 from flodl_tw.testing import SimulatedClient, make_hello
-from tests.support.isolation import isolate_network
 
 SETTLE_SECS = 0.5
 """Time allowed for a joined agent to start its guardian before measuring."""
@@ -376,6 +375,9 @@ def torchrun_table(rounds: int, peer: Torchrun, counts: list[int]) -> None:
 
 
 def main() -> None:
+    # Importing the test suite needs Hypothesis, which the modules that import this one do not.
+    from tests.support.isolation import isolate_network
+
     parser = BenchmarkParser(__doc__, smoke="--rounds=1 --agents=2 --peers=2")
     parser.add_argument("--rounds", type=int, default=3, help="samples per figure")
     parser.add_argument("--agents", type=int, nargs="+", default=[2, 4, 8, 16], help="world sizes")

@@ -14,7 +14,6 @@ import argparse
 import math
 import os
 import random
-import re
 import shutil
 import signal
 import statistics
@@ -24,14 +23,13 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
+from benchmarks.devices import add_device_option, prepare_device
 from benchmarks.figures import OURS
 from benchmarks.restart import FAULTS, SETTLE_SECS
 from benchmarks.revisions import add_against_option, export_trees, interleave
-from benchmarks.shared import BenchmarkParser, Comparison
-from benchmarks.trl_job import Job, Workspace
-from tools import tuning_env
+from benchmarks.shared import LAUNCH, BenchmarkParser, Comparison, is_fork_server_ready
+from benchmarks.trl_job import PACKAGES, RANKS, Job, Workspace
 
-LAUNCH = [os.path.join(os.path.dirname(sys.executable), "flodl-tw"), "launch"]
 AUTO_RESUME = [*LAUNCH, "--auto-resume"]
 ENDLESS = ("--max_steps=1000000", "--save_steps=1000000")
 WITHOUT = "without the option"
@@ -56,7 +54,7 @@ def stop_after(job: Job, steps: int) -> None:
 
 
 def wait_for_fork_server(job: Job) -> None:
-    job.wait_until(lambda: re.search("the fork server is ready.*accelerate", "".join(job.other_lines)))
+    job.wait_until(lambda: is_fork_server_ready("".join(job.other_lines), "accelerate"))
 
 
 def time_restart(job: Job, number: int) -> float:
@@ -163,7 +161,7 @@ def compare_steps(
 
 def measure_steps(workspace: Workspace, options: argparse.Namespace, table: Comparison) -> None:
     if not options.against:
-        compare_steps(workspace, {OURS: AUTO_RESUME, WITHOUT: LAUNCH}, "The option", options, table)
+        compare_steps(workspace, {OURS: AUTO_RESUME, WITHOUT: list(LAUNCH)}, "The option", options, table)
         return
 
     with export_trees(options.against) as trees:
@@ -206,11 +204,14 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=400, help="length of a preempted training")
     parser.add_argument("--save-steps", type=int, default=100, help="steps between its regular checkpoints")
     parser.add_argument("--no-torchrun", action="store_true", help="measure only flodl-tw")
+    parser.add_torch_option(trl=True)
+    add_device_option(parser)
     add_against_option(parser)
     options = parser.parse_options()
+    prepare_device(options, RANKS, *PACKAGES)
     options.launchers = [OURS] if options.no_torchrun else [OURS, "torchrun"]
     with tempfile.TemporaryDirectory() as directory:
-        workspace = Workspace(Path(directory), str(tuning_env.TRL.ensure()))
+        workspace = Workspace(Path(directory), options.torch_python, options.device)
         for case in dict.fromkeys(options.cases):
             table = Comparison()
             CASES[case](workspace, options, table)

@@ -21,7 +21,7 @@ def add_against_option(parser: argparse.ArgumentParser) -> None:
         type=lambda text: text.replace(",", " ").split(),
         action="extend",
         default=[],
-        help="also measure these git revisions",
+        help="also measure these git revisions, or directories into which one was exported",
     )
 
 
@@ -31,6 +31,9 @@ def export_trees(revisions: Iterable[str]) -> Iterator[dict[str, Path]]:
     with tempfile.TemporaryDirectory() as directory:
         trees = {OURS: ROOT}
         for revision in revisions:
+            if Path(revision, "flodl_tw").is_dir():
+                trees[revision] = Path(revision).absolute()
+                continue
             command = ("git", "archive", "--end-of-options", revision, "flodl_tw", "twisted")
             archive = subprocess.run(command, cwd=ROOT, capture_output=True)
             if archive.returncode:

@@ -24,7 +24,7 @@ from benchmarks.figures import OURS, Row, format_table
 from flodl_tw.core.wire.framing import JOIN_MAGIC, ZERO_KEY
 from flodl_tw.core.wire.messages import encode_join
 from flodl_tw.testing import make_hello
-from tools import framework_env, torch_env
+from tools import framework_env, torch_env, tuning_env
 
 HERE = Path(__file__).parent
 ROOT = HERE.absolute().parent
@@ -35,6 +35,7 @@ PORTS_PER_ADDRESS = 8000
 """connect() slows down sharply once a source address has used half of the ephemeral ports."""
 IP_BIND_ADDRESS_NO_PORT = 24
 LAUNCHERS = ("warm", "cold", "torchrun")
+LAUNCH = (sys.executable, "-m", "flodl_tw", "launch")
 ROWS_VARIABLE = "BENCHMARK_ROWS"
 """Names a file that receives each result row as a line of JSON, for ``report.py``."""
 
@@ -47,11 +48,13 @@ class BenchmarkParser(argparse.ArgumentParser):
         super().__init__(prog, description=description, formatter_class=HelpFormatter)
         self._smoke = smoke.split()
         self._has_frameworks = False
+        self._has_trl = False
         self.add_argument("--smoke", action="store_true", help=f"only check that the benchmark works: {smoke}")
 
-    def add_torch_option(self, *, frameworks: bool = False) -> None:
+    def add_torch_option(self, *, frameworks: bool = False, trl: bool = False) -> None:
         self._has_frameworks = frameworks
-        needs = "torch, transformers and Lightning" if frameworks else "torch"
+        self._has_trl = trl
+        needs = "TRL" if trl else "torch, transformers and Lightning" if frameworks else "torch"
         text = f"an interpreter that has {needs} (default: one that is built in the user's cache)"
         self.add_argument("--torch-python", metavar="PATH", type=find_interpreter, help=text)
 
@@ -63,8 +66,16 @@ class BenchmarkParser(argparse.ArgumentParser):
         for name in ("PYTHONDONTWRITEBYTECODE", "PYTHONUNBUFFERED"):
             os.environ.pop(name, None)
         if "torch_python" in options and options.torch_python is None:
-            options.torch_python = find_torch(frameworks=self._has_frameworks)
+            options.torch_python = self._find_default_python(options)
         return options
+
+    def _find_default_python(self, options: argparse.Namespace) -> str:
+        # The cached environments have no CUDA libraries.
+        if getattr(options, "device", "cpu") == "cuda":
+            return sys.executable
+        if self._has_trl:
+            return str(tuning_env.TRL.ensure())
+        return find_torch(frameworks=self._has_frameworks)
 
 
 class HelpFormatter(argparse.RawDescriptionHelpFormatter):
@@ -85,6 +96,19 @@ def find_torch(*, frameworks: bool = False) -> str:
         return str(framework_env.ensure_environment() if frameworks else torch_env.ensure_environment(torch_env.NEWEST))
     except torch_env.BuildError as error:
         raise SystemExit(f"cannot install torch: {error}") from None
+
+
+def build_python_path(*directories: Path) -> str:
+    """Return a PYTHONPATH that starts with ``directories``. The dependencies may be on the inherited one."""
+    inherited = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    return os.pathsep.join(map(os.path.abspath, (*directories, *inherited)))
+
+
+def is_fork_server_ready(log: str, package: str) -> bool:
+    """Return whether a launcher's fork server has imported ``package``. Exit if it never will."""
+    if refusal := re.search(f"(restarts will be cold|not preloading {package}:).*", log):
+        raise SystemExit(f"cannot measure a warm restart: {refusal[0]}")
+    return bool(re.search(f"the fork server is ready.*{package}", log))
 
 
 class Server:

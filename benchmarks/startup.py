@@ -7,22 +7,25 @@ from __future__ import annotations
 
 import os
 import time
+from pathlib import Path
 
-from benchmarks.agent import AGENT, ProcessGroup, Program, process_group
+from benchmarks.agent import ProcessGroup, Program, process_group
 from benchmarks.revisions import interleave
-from benchmarks.shared import HERE, LAUNCHERS, BenchmarkParser, Comparison
-from tests.support.isolation import isolate_network
+from benchmarks.shared import HERE, LAUNCH, LAUNCHERS, ROOT, BenchmarkParser, Comparison, build_python_path
 
 RANKS = 2
 
 
-def start_training(group: ProcessGroup, launcher: str, python: str, program: str = "ddp_steps.py") -> Program:
+def start_training(
+    group: ProcessGroup, launcher: str, python: str, program: str = "ddp_steps.py", tree: Path = ROOT
+) -> Program:
     command = {
-        "warm": (str(AGENT), "launch", "--warm-restart"),
-        "cold": (str(AGENT), "launch"),
+        "warm": (*LAUNCH, "--warm-restart"),
+        "cold": LAUNCH,
         "torchrun": (python, "-m", "torch.distributed.run", "--local-addr=127.0.0.1"),
     }[launcher]
     environ = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "PYTHON_EXEC": python, "XDG_STATE_HOME": str(group.directory)}
+    environ["PYTHONPATH"] = build_python_path(tree)
     flags = ("--standalone", f"--nproc-per-node={RANKS}", "--max-restarts=1")
     return group.start(*command, *flags, str(HERE / "programs" / program), env=environ)
 
@@ -35,6 +38,9 @@ def measure_startup(launcher: str, python: str) -> float:
 
 
 def main() -> None:
+    # Importing the test suite needs Hypothesis, which the modules that import this one do not.
+    from tests.support.isolation import isolate_network
+
     parser = BenchmarkParser(__doc__, smoke="--rounds=1 --launchers=torchrun")
     parser.add_argument("--rounds", type=int, default=4, help="launches per launcher")
     parser.add_argument("--launchers", nargs="+", choices=LAUNCHERS, default=LAUNCHERS, help="the launchers to run")

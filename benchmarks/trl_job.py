@@ -2,24 +2,40 @@
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import re
 import signal
+import site
 import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from types import ModuleType
 from typing import NamedTuple
 
-from benchmarks.shared import HERE
-from tests.real.resume import tools
+from benchmarks.shared import ROOT, build_python_path
 
 RANKS = 2
 TIMEOUT_SECS = 400.0
 """Long enough for the ranks, and then the fork server, to import TRL on a busy machine."""
+PACKAGES = ("trl", "transformers", "accelerate", "datasets")
+PROGRAMS = ROOT / "benchmarks" / "programs"
+DEVICE_ARGUMENTS = {"cpu": (), "cuda": ("--use_cpu=false", "--ddp_backend=nccl")}
 STEP_LINE = re.compile(r"\{'loss':.*'epoch': ([^,}]+)")
+
+
+def load_tools() -> ModuleType:
+    """Load the tests' commands and inputs for TRL. Importing their package would need Hypothesis."""
+    spec = importlib.util.spec_from_file_location("resume_tools", ROOT / "tests/real/resume/tools.py")
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+tools = load_tools()
 
 
 class Step(NamedTuple):
@@ -77,14 +93,16 @@ class Job:
 class Workspace:
     """A directory with the model and the dataset."""
 
-    def __init__(self, directory: Path, python: str) -> None:
+    def __init__(self, directory: Path, python: str, device: str) -> None:
         self.directory = directory
         self.python = python
+        self._device = device
         self._environ = os.environ | {
             "HOME": str(directory),
             "XDG_STATE_HOME": str(directory),
             "PYTHON_EXEC": python,
-            "PYTHONPATH": str(HERE.absolute() / "programs" / "fault_site"),
+            "PYTHONPATH": build_python_path(PROGRAMS / "fault_site", PROGRAMS, ROOT),
+            "PYTHONUSERBASE": site.getuserbase(),
             "PYTHONUNBUFFERED": "1",
             "HF_HUB_OFFLINE": "1",
             "GLOO_SOCKET_IFNAME": "lo",
@@ -95,7 +113,7 @@ class Workspace:
     def run(self, launcher: list[str], output_dir: Path, *arguments: str, **variables: str) -> Iterator[Job]:
         """Start a job, and stop it on exit."""
         command = [*launcher, f"--nproc-per-node={RANKS}", "-m", tools.TRL.module]
-        command += [*tools.TRL.list_arguments(str(output_dir)), *arguments]
+        command += [*tools.TRL.list_arguments(str(output_dir)), *DEVICE_ARGUMENTS[self._device], *arguments]
         streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         environ = self._environ | variables
         with subprocess.Popen(command, cwd=self.directory, env=environ, text=True, **streams) as process:
