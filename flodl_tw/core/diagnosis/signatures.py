@@ -100,6 +100,8 @@ SIGNATURES: Final = (
     Signature(Symptom.MISMATCH, r"op\.preamble\.length <= op\.nbytes|Received data size doesn't match"),
     Signature(Symptom.MISMATCH, r"Detected mismatch between collectives"),
     Signature(Symptom.MISMATCH, r"Message truncated ?: receiv(ed|ing)|collective mismatch error"),
+    # From 2.15 on, torch omits those reasons. NCCL's other checks of its usage fail in the call itself.
+    Signature(Symptom.MISMATCH, r"async error: invalid usage"),
     Signature(Symptom.MISMATCH, r"DDP expects same model|appears not to match (sizes|strides) of the same param"),
     Signature(Symptom.GLOO_CONNECT, r"connectFullMesh|Unable to find address for|gloo.*\b(connect|refused)\b"),
     Signature(Symptom.NCCL_CONNECT, r"nccl(System|Remote|Internal)Error|no socket interface|socket\w*Connect"),

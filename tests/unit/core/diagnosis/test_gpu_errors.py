@@ -117,6 +117,10 @@ class NcclReasonTests(TestCase):
         for reason in (SIZES, "Message truncated : received 8 bytes instead of 4", "collective mismatch error, local"):
             self.assertIn(Symptom.MISMATCH, fail(format_abort(f"NCCL error: {INVALID_USAGE}{reason}")).symptoms)
 
+    def test_different_sizes_are_recognized_without_the_reason(self):
+        stderr = f"{LOG}Aborting process on rank 0 due to error - nccl hit async error: invalid usage (run with"
+        self.assertIn(Symptom.MISMATCH, fail(stderr).symptoms)
+
     def test_failed_call_of_cuda_is_a_fault_of_the_device(self):
         for stderr in (
             format_abort(f"NCCL error: {CUDA_ERROR}Cuda failure 999 'unknown error'"),
