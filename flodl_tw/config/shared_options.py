@@ -51,7 +51,7 @@ HANG_TIMEOUT = RESTARTS.add(
     "hang-timeout",
     Duration(0),
     0,
-    "Treat this long without a collective as a hang, which is a failure, unless a rank keeps working.",
+    "Treat this long without a collective or a step as a hang, which is a failure, unless a rank keeps working.",
     default_help="off",
 )
 HANG_STARTUP_TIMEOUT = RESTARTS.add(

@@ -226,7 +226,7 @@ def _collect_progress(run: Run) -> Iterator[Metric]:
 
 def _collect_pauses(progress: WorldProgress | None) -> Iterator[Metric]:
     yield _gauge("progress_monitored_ranks", "Ranks that report progress.", progress.monitored_ranks if progress else 0)
-    text = "Time since any rank issued a collective; absent if progress is not monitored."
+    text = "Time since the last collective or step; absent if progress is not monitored."
     yield _gauge("progress_pause_seconds", text, progress.pause_secs if progress else None)
     text = "Longest pause in this round after startup. Set --hang-timeout well above it."
     yield _gauge("progress_longest_pause_seconds", text, progress.longest_pause_secs if progress else None)

@@ -58,7 +58,7 @@ class RoundSettings:
 
 @dataclass(frozen=True, slots=True)
 class HangSettings:
-    """Limits on the time without a collective, in seconds. None disables a limit."""
+    """Limits on the time without a collective or a step, in seconds. None disables a limit."""
 
     timeout_secs: float | None = None
     startup_secs: float | None = None

@@ -73,7 +73,7 @@ export function showStats(run, age) {
     if (run.round) figures.push(count(run.round, "restart"));
     if (run.restarts_left !== 0 || run.restarts) figures.push(run.restarts_left === null ? ["restarts left", "no limit"] : count(run.restarts_left, "restart", " left"));
   }
-  // Only collectives measure pauses.
+  // Only a monitored job has pauses.
   const hasPauses = report.longest_pause_secs > 0 || (run.progress?.monitored && report.totals.progressing > 0);
   if (hasPauses) figures.push(["longest pause in training", formatSecs(report.longest_pause_secs)]);
   if (typeof run.failover?.resumable === "boolean") figures.push(["resumable", run.failover.resumable ? "yes" : "no"]);
