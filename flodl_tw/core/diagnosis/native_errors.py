@@ -22,6 +22,7 @@ _PATTERNS: Final = tuple(
         ("CUDA error", r"CUDA error: (.*)"),
         ("HIP error", r"HIP error: (.*)"),
         ("NCCL watchdog", r"(Watchdog caught .*)"),
+        ("NCCL watchdog", r"(nccl hit async error on rank .*)"),
         ("NCCL watchdog", r"(Aborting process on rank .*)"),
         ("NCCL watchdog", r"\] (Operation timed out after .*)"),
         ("NCCL watchdog", r"(NCCL error.*)"),

@@ -32,7 +32,7 @@ class Symptom(Enum):
     STORE_TLS = auto()
     """Only one end of a connection to the store seems to use torch's TLS."""
     COMMUNICATOR_ABORTED = auto()
-    """NCCL's watchdog has logged the reason."""
+    """The error says only that NCCL has failed. torch has logged the reason."""
     DEVICE = auto()
     """The rank's own GPU failed, even if NCCL's watchdog reports it."""
     KERNEL_FAULT = auto()
@@ -101,13 +101,14 @@ SIGNATURES: Final = (
     Signature(Symptom.MISMATCH, r"Detected mismatch between collectives"),
     Signature(Symptom.MISMATCH, r"Message truncated ?: receiv(ed|ing)|collective mismatch error"),
     # From 2.15 on, torch omits those reasons. NCCL's other checks of its usage fail in the call itself.
-    Signature(Symptom.MISMATCH, r"async error: invalid usage"),
+    Signature(Symptom.MISMATCH, r"async error( on rank [0-9]+)?: invalid usage"),
     Signature(Symptom.MISMATCH, r"DDP expects same model|appears not to match (sizes|strides) of the same param"),
     Signature(Symptom.GLOO_CONNECT, r"connectFullMesh|Unable to find address for|gloo.*\b(connect|refused)\b"),
     Signature(Symptom.NCCL_CONNECT, r"nccl(System|Remote|Internal)Error|no socket interface|socket\w*Connect"),
     Signature(Symptom.NCCL_CONNECT, r"NCCL unique ID|initialize NCCL communicator", unless=Symptom.OUT_OF_MEMORY),
     Signature(Symptom.STORE_TLS, r"Is TLS enabled on the peer\?|Server requires TLS\. Set tls_cert"),
-    Signature(Symptom.COMMUNICATOR_ABORTED, r"NCCL communicator was aborted"),
+    Signature(Symptom.COMMUNICATOR_ABORTED, r"NCCL communicator was aborted|NCCL operation failed( \(|$)"),
+    Signature(Symptom.COMMUNICATOR_ABORTED, r"watchdog detected operation error$"),
     Signature(Symptom.STUCK_WATCHDOG, r"watchdog got stuck"),
     # These texts say only that a call has failed.
     Signature(Symptom.DEVICE, r"(CUDA|HIP) (error: |failure)|Error \[(CUDA|HIP)\]", unless=Symptom.OUT_OF_MEMORY),

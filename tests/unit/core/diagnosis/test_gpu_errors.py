@@ -108,6 +108,22 @@ class NcclReasonTests(TestCase):
         stderr = format_abort(f"NCCL error: {REMOTE_ERROR}{ADAPTER}").encode()
         self.assertEqual(explain_aborted_communicator(aborted, stderr).list_message_lines()[-1], ADAPTER)
 
+    def test_failed_operation_of_a_newer_torch_gets_the_logged_reason(self):
+        exception = format_traceback("torch.distributed.DistBackendError: NCCL operation failed")
+        abort = f"{LOG}Aborting process on rank 1 due to error - timeout watchdog detected operation error\n"
+        for logged, reason in (
+            ("CUDA error during start event query: CUDA error: device-side assert triggered", "assert triggered"),
+            ("nccl hit async error on rank 0: unhandled cuda error", "unhandled cuda error"),
+        ):
+            for ending in (exception, exception + abort):
+                stderr = f"{LOG}{logged}\n{ending}"
+                error = explain_aborted_communicator(fail(stderr).raised, stderr.encode())
+                self.assertTrue(error.message.endswith(reason), error)
+                self.assertIn(Symptom.DEVICE, classify(error))
+
+        error = fail(abort).raised
+        self.assertEqual(explain_aborted_communicator(error, abort.encode()), error)
+
     def test_programs_own_output_does_not_continue_a_native_error(self):
         timeout = "Watchdog caught collective operation timeout"
         for later in ("step 7\n", f"step 7\n{LOG}{TERMINATED}other\n{CPP_STACK}"):
