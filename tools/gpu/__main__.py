@@ -1,9 +1,10 @@
-"""Check flodl-tw on this machine's NVIDIA GPU. The exit status is 1 if a case fails, or if there is no GPU."""
+"""Check flodl-tw on this machine's NVIDIA GPU. The exit status is 0 only if no case fails or is interrupted."""
 
 from __future__ import annotations
 
 import argparse
 import os
+import signal
 import sys
 import tempfile
 import time
@@ -16,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tools.gpu.cases import CASES, Case
-from tools.gpu.job import Workspace, WrongResultError
+from tools.gpu.job import Workspace, WrongResultError, interrupted
 from tools.gpu.machine import HOSTS, Machine, UnusableError, find_gpu_machine, query_driver
 
 MAX_JOBS = 8
@@ -34,7 +35,8 @@ class Result(NamedTuple):
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m tools.gpu", description=__doc__)
+    names = ", ".join(sorted(case.id for case in CASES))
+    parser = argparse.ArgumentParser(prog="python -m tools.gpu", description=__doc__, epilog=f"Cases: {names}")
     parser.add_argument(
         "patterns", nargs="*", default=["*"], metavar="CASE", help="a name, or a pattern such as hang-*"
     )
@@ -46,7 +48,7 @@ def parse_options() -> argparse.Namespace:
 
     for pattern in options.patterns:
         if not any(fnmatch(case.id, pattern) for case in CASES):
-            parser.error(f"no case matches {pattern!r}: choose from {', '.join(case.id for case in CASES)}")
+            parser.error(f"no case matches {pattern!r}: choose from {names}")
     if options.jobs is not None and options.jobs < 1:
         parser.error(f"--jobs {options.jobs} would run nothing: use at least 1")
     options.cases = [case for case in CASES if any(fnmatch(case.id, pattern) for pattern in options.patterns)]
@@ -56,6 +58,8 @@ def parse_options() -> argparse.Namespace:
 def run_case(case: Case, machine: Machine, output: Path) -> Result:
     if obstacle := case.find_obstacle(machine):
         return Result(case, "skipped", 0, obstacle)
+    if interrupted.is_set():
+        return Result(case, "stopped", 0, "not started")
 
     started_at = time.monotonic()
     with (
@@ -69,23 +73,30 @@ def run_case(case: Case, machine: Machine, output: Path) -> Result:
         except Exception as error:  # The other cases must still get their turn.
             traceback.print_exc(file=log)
             verdict, detail = "FAILED", repr(error)
+        # Ctrl-C also reaches the job, so its result says nothing.
+        if interrupted.is_set():
+            verdict, detail = "stopped", "interrupted"
+        log.write(f"{verdict}: {detail}\n")
 
     print(f"{case.id} {verdict}", file=sys.stderr, flush=True)
     return Result(case, verdict, time.monotonic() - started_at, detail)
 
 
 def run_side_by_side(cases: Sequence[Case], run: Callable[[Case], Result], jobs: int) -> list[Result]:
-    pool = ThreadPoolExecutor(jobs)
-    try:
+    with ThreadPoolExecutor(jobs) as pool:
         return list(pool.map(run, cases))
-    finally:
-        # After Ctrl-C, which has also reached the running jobs, no further case may start.
-        pool.shutdown(cancel_futures=True)
+
+
+def begin(output: Path) -> None:
+    """Create the directory for the logs. From now on, a signal ends the jobs, and the table is still printed."""
+    output.mkdir(parents=True, exist_ok=True)
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: interrupted.set())
 
 
 def run_on_gpu(options: argparse.Namespace) -> tuple[str, list[Result]]:
     machine = find_gpu_machine()
-    options.output.mkdir(parents=True, exist_ok=True)
+    begin(options.output)
     driver_log = options.output / "nvidia-smi.log"
     driver_log.write_text(query_driver(), encoding="utf-8")
 
@@ -106,9 +117,9 @@ def run_on_stand_ins(options: argparse.Namespace) -> tuple[str, list[Result]]:
     # This needs the packages of the test suite.
     from tools.gpu.stand_ins import create_stand_ins
 
-    options.output.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="flodl-tw-") as directory:
         machines = create_stand_ins(Path(directory), options.stand_in_python)
+        begin(options.output)
 
         def run(case: Case) -> Result:
             return run_case(case, machines[case.stand_in], options.output)
@@ -136,10 +147,12 @@ def main() -> int:
 
     counts = Counter(result.verdict for result in results)
     totals = f"{counts['passed']} passed, {counts['FAILED']} failed, {counts['skipped']} skipped"
+    if counts["stopped"]:
+        totals += f", {counts['stopped']} stopped"
     text = f"{description}\n\n{format_table(results)}\n\n{totals} in {time.monotonic() - started_at:.0f} s\n"
     (options.output / "results.txt").write_text(text, encoding="utf-8")
     print(f"{text}Each job's output is in {options.output}")
-    return int(counts["FAILED"] > 0)
+    return int(counts["FAILED"] + counts["stopped"] > 0)
 
 
 if __name__ == "__main__":

@@ -21,6 +21,8 @@ FAULTY_RANK = 1
 FILLED_SHARE = 0.9
 """The part of the free memory that a full job takes. The rest is for CUDA's contexts and NCCL's buffers."""
 STOP_STEP = 17
+QUICK_ABORT = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "500"}
+"""torch would otherwise wait a minute for its flight recorder before it ends a rank."""
 WEIGHTS = r"weights of rank \d: \w+"
 
 
@@ -106,8 +108,7 @@ def check_training(name: str, workspace: Workspace) -> str:
 
 
 def check_crash(name: str, patterns: Collection[str], workspace: Workspace) -> str:
-    # torch would otherwise wait a minute for its flight recorder before it ends a rank.
-    job = workspace.run(["faults.py", name], variables={"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1000"})
+    job = workspace.run(["faults.py", name], variables=QUICK_ABORT)
     failed = read_failed_round(job)
     require(failed["rank"] == FAULTY_RANK, f"rank {failed['rank']} is blamed: {failed['cause']}")
     require_in_cause(failed, patterns)
@@ -131,6 +132,20 @@ def check_hang(name: str, suspects: Collection[int | None], patterns: Collection
     secs = int(re.search(r"for (\d+) s", failed["cause_lines"][0])[1])
     require(secs <= HANG_TIMEOUT_SECS + MAX_DELAY_SECS, f"the hang lasted {secs} s")
     return f"{'no suspect' if failed['rank'] is None else 'the rank'} after {secs} s"
+
+
+def check_different_sizes(workspace: Workspace) -> str:
+    """Accept either outcome. NCCL's sockets raise an error, whereas its transports within a host hang."""
+    failed = read_failed_round(workspace.run(["faults.py", "different-sizes"], TIMEOUTS, variables=QUICK_ABORT))
+    if failed["kind"] == "hang":
+        require(failed["rank"] in (FAULTY_RANK, None), f"the suspect is rank {failed['rank']}: {failed['cause']}")
+        require_in_cause(failed, ["different collectives"])
+        return "a hang in different collectives"
+
+    require_in_cause(failed, ["^the ranks issued mismatched collectives", "may not have caused it"])
+    if workspace.machine.torch_version < (2, 15):
+        require_in_cause(failed, [r"receiving \d+ bytes instead of"])
+    return "NCCL's error, and no suspect"
 
 
 def check_pause(name: str, workspace: Workspace) -> str:
@@ -246,11 +261,11 @@ CASES = (
     create_hang("sleep", {FAULTY_RANK}, r"time\.sleep"),
     create_hang("stopped-rank", {FAULTY_RANK}, "is stopped"),
     create_hang("loader-worker", {FAULTY_RANK}, "__getitem__"),
-    create_hang("skipped-collective", {FAULTY_RANK, None}, "different collectives"),
-    create_hang("different-sizes", {FAULTY_RANK, None}, "different collectives", stand_in=StandIn.OLD_TORCH),
+    create_hang("skipped-collective", {FAULTY_RANK, None}, "different collectives", stand_in=StandIn.OLD_TORCH),
+    Case("hang", "different-sizes", check_different_sizes, StandIn.SIMULATED),
     create_hang("long-kernel", {FAULTY_RANK, None}, "waiting for the GPU"),
     create_hang("overtaken-receive", {FAULTY_RANK}, "recv", stand_in=StandIn.OLD_TORCH, needs_pair_streams=True),
-    create_hang("graph-replay", {FAULTY_RANK}, r"time\.sleep"),
+    create_hang("graph-replay", {FAULTY_RANK, None}, r"time\.sleep", "waiting for the GPU"),
     create_hang("destroy-group", {None}, "destroy_process_group"),
     create_crash("nccl-timeout", r"time\.sleep", "(?i)timeout|timed out"),
     create_crash("exception", "ValueError: bad batch"),

@@ -22,9 +22,11 @@ from tools.gpu.machine import HOSTS, PROGRAMS, ROOT, Machine
 
 FLODL_TW = (sys.executable, "-m", "flodl_tw")
 MAX_JOB_SECS = 240
-STOP_SECS = 10
+STOP_SECS = 3
 FOREIGN_VARIABLES = re.compile(r"SLURM_|FLODL_|PET_|TORCHELASTIC_|MASTER_|(LOCAL_)?(RANK|WORLD_SIZE)$")
 """The variables of a surrounding job, which would make the launchers a part of it."""
+interrupted = threading.Event()
+"""Set to end every job that is running."""
 
 
 class WrongResultError(Exception):
@@ -162,8 +164,8 @@ class Job:
         return json.loads(self.run_command("report", "--json"))
 
     def close(self) -> None:
-        # A launcher kills its ranks at the second Ctrl-C, and its guardian does so if the launcher is killed.
-        for number in (signal.SIGINT, signal.SIGINT, signal.SIGKILL):
+        # Repeating Ctrl-C makes a launcher kill its ranks. Its guardian does so if the launcher is killed.
+        for number in (signal.SIGINT, signal.SIGINT, signal.SIGINT, signal.SIGKILL):
             for launcher in self._launchers:
                 launcher.send_signal(number)
             for launcher in self._launchers:
@@ -175,7 +177,7 @@ class Job:
 
     def _sleep(self) -> None:
         require(time.monotonic() < self._started_at + MAX_JOB_SECS, f"the job did not end within {MAX_JOB_SECS} s")
-        time.sleep(0.1)
+        require(not interrupted.wait(0.1), "the check was interrupted")
 
     def _read(self, host: str, launcher: subprocess.Popen[str]) -> None:
         with launcher.stdout as output:

@@ -22,22 +22,30 @@ LATE_HINT: Final = (
 _ASSERTION: Final = re.compile(r"thread: \[[0-9,]{5,20}\] Assertion `(.{1,500}?)` failed")
 """The driver prints this for each thread that fails, after the source line, the function and the block."""
 _SOURCE_LINE: Final = re.compile(r"/([^/\s:]{1,100}:[0-9]{1,9}): ")
+_LIBRARY_ERROR: Final = re.compile(r"cu(FFT|solver|sparse) error|unable to find an engine", re.IGNORECASE)
+"""Errors that a kernel's fault can cause, but that do not show one by themselves."""
+_HIP: Final = re.compile(r"\bHIP\b|\bhipError")
 _TORCH_ERROR: Final = re.compile(r"CUDA error: [a-z]")
 """torch's own check of a call to CUDA. The names of cuBLAS's errors are in capitals."""
 
 
 def explain_kernel_fault(error: RankError, stderr: bytes, environ: Mapping[str, str]) -> RankError:
     """Quote a device-side assert, and say so if the error's line may not be the one that caused it."""
-    if classify(error).isdisjoint((Symptom.DEVICE, Symptom.OUT_OF_MEMORY)):
+    is_gpu_error = bool(classify(error) & {Symptom.DEVICE, Symptom.OUT_OF_MEMORY})
+    if not is_gpu_error and not _LIBRARY_ERROR.search(error.message):
         return error
 
     text = stderr.decode("utf-8", "replace")
-    error = error.with_remark(_describe_assertion(text))
+    quoted = error.with_remark(_describe_assertion(text))
+    symptoms = classify(quoted)
+    # If memory has certainly run out, the GPU still works, so the assert was another process's.
+    if Symptom.OUT_OF_MEMORY in symptoms and Symptom.DEVICE not in classify(error):
+        return error
 
-    is_cuda_fault = Symptom.KERNEL_FAULT in classify(error) and "HIP" not in error.text
+    is_cuda_fault = Symptom.KERNEL_FAULT in symptoms and not _HIP.search(f"{error.type}: {error.message}")
     if is_cuda_fault and not _are_launches_blocking(text, environ):
-        return error.with_remark(LATE_HINT)
-    return error
+        return quoted.with_remark(LATE_HINT)
+    return quoted
 
 
 def _describe_assertion(text: str) -> str:

@@ -78,7 +78,7 @@ _KERNEL_FAULT: Final = (
     r"|launch timed out and was"
 )
 # The texts of torch, Gloo and NCCL's process groups were checked against torch 2.6 and 2.16, and NCCL's own against
-# 2.28. Those of the CUDA and HIP libraries have not been checked against a release.
+# 2.28. Of the CUDA libraries' texts, only those in the tests' ``gpu_texts`` were checked, and of HIP's, none.
 SIGNATURES: Final = (
     Signature(Symptom.LOST_PEER, r"gloo.*(Connection (closed|reset|refused)|Broken pipe|Socket closed)"),
     Signature(Symptom.LOST_PEER, r"gloo.*((Read|Write) error|Timed out|timeout)"),
@@ -111,7 +111,9 @@ SIGNATURES: Final = (
     Signature(Symptom.COMMUNICATOR_ABORTED, r"watchdog detected operation error$"),
     Signature(Symptom.STUCK_WATCHDOG, r"watchdog got stuck"),
     # These texts say only that a call has failed.
-    Signature(Symptom.DEVICE, r"(CUDA|HIP) (error: |failure)|Error \[(CUDA|HIP)\]", unless=Symptom.OUT_OF_MEMORY),
+    Signature(Symptom.DEVICE, r"(CUDA|HIP) error: |Error \[(CUDA|HIP)\]", unless=Symptom.OUT_OF_MEMORY),
+    # The reason that NCCL gives for a lost peer is only its latest warning, which can be old.
+    Signature(Symptom.DEVICE, r"^(?!.*ncclRemoteError).*\b(CUDA|HIP) failure", unless=Symptom.OUT_OF_MEMORY),
     Signature(Symptom.DEVICE, r"CUDA (driver|unknown) error|\bCUDA_ERROR_", unless=Symptom.OUT_OF_MEMORY),
     Signature(Symptom.DEVICE, r"\b(cuda|hip)Error[A-Z]|CU(BLAS|DNN)_STATUS_", unless=Symptom.OUT_OF_MEMORY),
     Signature(Symptom.DEVICE, r"unhandled ?cuda ?error", unless=Symptom.OUT_OF_MEMORY),
@@ -126,7 +128,7 @@ SIGNATURES: Final = (
     Signature(Symptom.OUT_OF_MEMORY, r"\b(torch|cuda|cuda\.memory)\.OutOfMemoryError"),
     Signature(Symptom.OUT_OF_MEMORY, r"CUDA_ERROR_OUT_OF_MEMORY|cudaErrorMemoryAllocation|hipErrorOutOfMemory"),
     # After a kernel's fault, these allocations fail too.
-    Signature(Symptom.OUT_OF_MEMORY, r"Failed to CUDA [cm]alloc", unless=Symptom.KERNEL_FAULT),
+    Signature(Symptom.OUT_OF_MEMORY, r"Failed to CUDA ([cm]|host )alloc", unless=Symptom.KERNEL_FAULT),
     Signature(Symptom.OUT_OF_MEMORY, r"\bCU[A-Z_]+_(ALLOC|DEVICE_ALLOCATION)_FAILED", unless=Symptom.KERNEL_FAULT),
     Signature(Symptom.WRITE_FAILED, r"No space left|unexpected pos [0-9]|PytorchStreamWriter failed|^bus error: "),
     Signature(Symptom.WRITE_FAILED, r"unable to write to file|iostream error|signal: Bus error|and 0 written"),
@@ -167,5 +169,7 @@ def classify(error: RankError) -> frozenset[Symptom]:
 @lru_cache(maxsize=256)
 def _classify_text(text: str) -> frozenset[Symptom]:
     matches = [signature for signature in SIGNATURES if re.search(signature.pattern, text, re.IGNORECASE)]
-    found = {signature.symptom for signature in matches}
+    # An earlier exception that the program was handling does not explain this one's text.
+    own_text = text.partition("(while handling ")[0]
+    found = {signature.symptom for signature in matches if re.search(signature.pattern, own_text, re.IGNORECASE)}
     return frozenset(signature.symptom for signature in matches if signature.unless not in found)

@@ -138,7 +138,7 @@ class PollTests(TestCase):
         for activity, is_unfinished, expected in (
             ("", False, set()),
             ("", True, {"waiting"}),
-            (SPINNING, False, {"waiting"}),
+            (SPINNING, False, {"unrecorded"}),
             (SPINNING, True, {"waiting", "collective"}),
             (COMPUTING, False, {"computing"}),
             (COMPUTING, True, {"waiting", "computing"}),
@@ -146,7 +146,14 @@ class PollTests(TestCase):
             self.probe._main_meter.poll.return_value = activity
             self.operations.return_value = ["1"], is_unfinished
             flags = set(self.probe._read_counters()[1].split())
-            self.assertEqual(flags & {"waiting", "collective", "computing"}, expected, (activity, is_unfinished))
+            self.assertEqual(flags & {"waiting", "unrecorded", "collective", "computing"}, expected, activity)
+
+    def test_backward_pass_with_an_unfinished_operation_waits_although_the_main_thread_sleeps(self):
+        backward = "<frame, file '/site-packages/torch/autograd/graph.py', line 1, code _engine_run_backward>"
+        self.replace(flodl_snapshot, "take_snapshot", return_value=Snapshot({threading.get_ident(): [backward]}))
+        for is_unfinished in (True, False):
+            self.operations.return_value = ["1"], is_unfinished
+            self.assertEqual("collective" in self.probe._read_counters()[1].split(), is_unfinished)
 
     def test_main_thread_is_judged_only_in_a_pause_of_a_gpu_rank(self):
         meter = self.probe._main_meter = Mock()

@@ -4,6 +4,7 @@ import hashlib
 import os
 import sys
 import time
+from datetime import timedelta
 from functools import cache
 
 import torch
@@ -19,10 +20,10 @@ if IS_SIMULATED:
     import simulated_device
 
 
-def init() -> None:
+def init(timeout: timedelta | None = None) -> None:
     if TYPE == "cuda":
         torch.cuda.set_device(0)
-    dist.init_process_group("nccl" if TYPE == "cuda" else "gloo")
+    dist.init_process_group("nccl" if TYPE == "cuda" else "gloo", timeout=timeout)
 
 
 def spin_like_cuda() -> None:

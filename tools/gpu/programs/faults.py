@@ -13,6 +13,7 @@ from device import RANK
 
 FOREVER = 60
 """Longer than any timeout, but it bounds a kernel."""
+NCCL_TIMEOUT = timedelta(seconds=20)
 LARGE = 1 << 22
 """NCCL can finish mismatched collectives without an error if they fit in its buffers."""
 IS_FAULTY = RANK == 1
@@ -55,6 +56,7 @@ FAULTS_OF_ONE_RANK = {
     "illegal-access": lambda value: device.enqueue_illegal_access(),
     "sigkill": lambda value: os.kill(os.getpid(), signal.SIGKILL),
     "invalid-device": lambda value: torch.cuda.set_device(torch.cuda.device_count()),
+    "nccl-timeout": sleep,
     "sleep": sleep,
     "stopped-rank": lambda value: os.kill(os.getpid(), signal.SIGSTOP),
     "long-kernel": wait_for_kernel,
@@ -62,32 +64,19 @@ FAULTS_OF_ONE_RANK = {
 }
 
 
-def outlast_nccl_timeout(value):
-    group = dist.new_group(timeout=timedelta(seconds=12))
-    for _ in range(8):
-        dist.all_reduce(value, group=group)
-        value[0].item()
-        time.sleep(0.25)
-    if IS_FAULTY:
-        sleep(value)
-    dist.all_reduce(value, group=group)
-    value[0].item()
-
-
 def skip_collective(value):
-    weights = torch.zeros(LARGE, device=value.device)
-    if not IS_FAULTY:
-        dist.broadcast(weights, 1)
-
-
-def reduce_different_sizes(value):
-    # torch's recorder never marks the members of these two batches as finished.
+    # torch's recorder never marks the members of these two batches as finished, which must not hide the mismatch.
     transfers = [dist.P2POp(dist.isend, value, 1 - RANK), dist.P2POp(dist.irecv, value.clone(), 1 - RANK)]
     for work in dist.batch_isend_irecv(transfers):
         work.wait()
     parts = [value.new_zeros(size) for size in (3, 5)]
     dist.all_gather(parts, parts[RANK].clone())
 
+    if not IS_FAULTY:
+        dist.broadcast(value.new_zeros(LARGE), 1)
+
+
+def reduce_different_sizes(value):
     dist.all_reduce(value.new_zeros(2 * LARGE if IS_FAULTY else LARGE))
 
 
@@ -122,7 +111,6 @@ def destroy_group_before_graph(value):
 
 
 FAULTS_OF_BOTH_RANKS = {
-    "nccl-timeout": outlast_nccl_timeout,
     "skipped-collective": skip_collective,
     "different-sizes": reduce_different_sizes,
     "overtaken-receive": overtake_receive,
@@ -132,7 +120,7 @@ FAULTS_OF_BOTH_RANKS = {
 
 
 def main(fault):
-    device.init()
+    device.init(NCCL_TIMEOUT if fault == "nccl-timeout" else None)
     value = torch.ones(1024, device=device.TYPE)
     if fault == "long-kernel":
         device.measure_clock()

@@ -49,7 +49,7 @@ class StoreHintTests(TestCase):
     def locate(self, rank, function):
         """Return the location that is sent for a rank in ``function``, after rank 4 has changed ``MASTER_PORT``."""
         link = Mock()
-        monitor = Mock(ranks=[rank])
+        monitor = Mock(ranks=[rank], has_unrecorded_wait=lambda rank: False)
         monitor.get_stack.return_value = succeed(RankStack(rank, "probe", (StackFrame(function, "train.py", 1),)))
         monitor.find_unreachable_stores.return_value = [(4, StoreAddress("head", 12355, is_from_environment=True))]
         reporter = ProgressReporter(Clock(), link, monitor, Mock(), ROUND, Mock())

@@ -137,6 +137,9 @@ class NcclReasonTests(TestCase):
         stderr = f"{LOG}Aborting process on rank 0 due to error - nccl hit async error: invalid usage (run with"
         self.assertIn(Symptom.MISMATCH, fail(stderr).symptoms)
 
+    def test_old_warning_does_not_make_a_lost_peer_a_fault_of_the_device(self):
+        self.assertTrue(is_consequence(fail(format_abort(f"NCCL error: {REMOTE_ERROR}Cuda failure 1 'invalid'"))))
+
     def test_failed_call_of_cuda_is_a_fault_of_the_device(self):
         for stderr in (
             format_abort(f"NCCL error: {CUDA_ERROR}Cuda failure 999 'unknown error'"),
@@ -183,6 +186,7 @@ class OutOfMemoryTests(TestCase):
             f"DistBackendError: NCCL error in: NCCLUtils.cpp:93, {CUDA_ERROR}Cuda failure 2 'out of memory'",
             f"DistBackendError: NCCL error in: NCCLUtils.cpp:93, {CUDA_ERROR}Cuda failure 'out of memory'",
             f"DistBackendError: NCCL error in: NCCLUtils.cpp:93, {CUDA_ERROR}Failed to CUDA calloc 10485760 bytes",
+            f"DistBackendError: NCCL error in: NCCLUtils.cpp:93, {CUDA_ERROR}Failed to CUDA host alloc 4096 bytes",
             "RuntimeError: Failed to initialize NCCL communicator: unhandled cuda error\n"
             "NCCL Last Error: Failed to CUDA calloc async 608 bytes",
         ):
@@ -195,8 +199,9 @@ class OutOfMemoryTests(TestCase):
             self.assertEqual(classify(RankError(kind, message)), set())
 
     def test_fault_of_the_device_stands_while_the_program_handles_a_lack_of_memory(self):
-        message = "CUDA error: uncorrectable ECC error encountered (while handling torch.OutOfMemoryError)"
-        self.assertIn(Symptom.DEVICE, classify(RankError("RuntimeError", message)))
+        for fault in ("uncorrectable ECC error encountered", "unknown error", "misaligned address"):
+            message = f"CUDA error: {fault} (while handling torch.OutOfMemoryError: CUDA out of memory)"
+            self.assertIn(Symptom.DEVICE, classify(RankError("RuntimeError", message)))
 
 
 class KernelFaultTests(TestCase):
@@ -241,6 +246,16 @@ class KernelFaultTests(TestCase):
         ):
             self.assertTrue(error.message.endswith(self.quote), error)
 
-    def test_assert_of_another_process_does_not_explain_an_ordinary_exception(self):
-        error = RankError("ValueError", "bad batch", StackFrame.parse("train.py:1 in f"))
-        self.assertEqual(explain_kernel_fault(error, ASSERTION.encode(), {}), error)
+    def test_assert_is_quoted_after_the_error_of_any_library(self):
+        for message in ("cuFFT error: CUFFT_INTERNAL_ERROR", "GET was unable to find an engine to execute this"):
+            self.assertIn(self.quote, explain(ASSERTION + format_traceback(f"RuntimeError: {message}")).message)
+            self.assertEqual(explain(format_traceback(f"RuntimeError: {message}")).message, message)
+
+    def test_source_line_does_not_make_an_error_hips(self):
+        stderr = format_traceback(TRIGGERED + ADVICE).replace("loss.item()", "crop(CHIP_SIZE, HIP)")
+        self.assertIn(LATE_HINT, explain(stderr).message)
+
+    def test_assert_of_another_process_explains_neither_an_ordinary_exception_nor_a_full_gpu(self):
+        for kind, message in (("ValueError", "bad batch"), ("torch.OutOfMemoryError", "CUDA out of memory.")):
+            error = RankError(kind, message, StackFrame.parse("train.py:1 in f"))
+            self.assertEqual(explain_kernel_fault(error, ASSERTION.encode(), {}), error)
