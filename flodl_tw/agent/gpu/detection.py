@@ -38,7 +38,7 @@ TOOL_DIRS: Final = ("/usr/bin", "/usr/local/bin", "/usr/lib/wsl/lib", "/usr/loca
 """Searched after PATH, which is incomplete in services, slim images and WSL."""
 KILL_WAIT_SECS: Final = 0.5
 """Time to wait for a killed tool. One that is stuck in the driver is abandoned."""
-# The arguments and exit statuses of nvidia-smi, rocm-smi and amd-smi have not been checked against the real tools.
+# nvidia-smi's queries were checked against driver 580. Its exit statuses, rocm-smi and amd-smi have not been checked.
 NVIDIA: Final = (
     "nvidia-smi",
     "--format=csv,noheader,nounits",
