@@ -83,7 +83,7 @@ def is_error_file(text):
 RUN_PATH = where(program="run path")
 VIRTUAL = where(ranks="virtual")
 PROBE_MODULES = (
-    "flodl_(probe|audit|errors|exits|reserve|result|resume|snapshot|stacks|threads|torch_state)"
+    "flodl_(probe|audit|errors|exits|main_thread|reserve|result|resume|snapshot|stacks|threads|torch_state)"
     "|faulthandler|gc|atexit|threading|_contextvars|_socket|_weakrefset"
     "|_?collections|_?functools|_?operator|itertools|keyword|reprlib|_?types"
 )
