@@ -122,8 +122,10 @@ Trainer(lambda: None).train()
             self.assertEqual((node.wait(), len(node.lines("transformers before 4.47"))), (0, count), node.err)
 
     def test_program_without_trainer_is_mentioned_once_if_it_fails(self):
-        node = self.launch("--max-restarts 2", "raise SystemExit(3)")
-        self.assertEqual((node.wait(), len(node.lines(NOTICE))), (3, 1), node.err)
+        slow_first_rank = ("sh", "-c", '[ "$RANK" = 0 ] && exec sleep 600; exec "$@"', "sh")
+        for wrapper in ((), slow_first_rank):
+            node = self.launch("--max-restarts 2", "raise SystemExit(3)", *wrapper)
+            self.assertEqual((node.wait(), len(node.lines(NOTICE))), (3, 1), node.err)
 
     def test_program_without_trainer_is_mentioned_once_at_a_stop(self):
         for handler in ("signal.SIG_DFL", "lambda *_: sys.exit(0)"):
