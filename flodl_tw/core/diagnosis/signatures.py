@@ -7,6 +7,7 @@ modules, such as ``stop_errors``, read an error's text for details that no sympt
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from enum import Enum, auto
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -168,8 +169,17 @@ def classify(error: RankError) -> frozenset[Symptom]:
 
 @lru_cache(maxsize=256)
 def _classify_text(text: str) -> frozenset[Symptom]:
-    matches = [signature for signature in SIGNATURES if re.search(signature.pattern, text, re.IGNORECASE)]
-    # An earlier exception that the program was handling does not explain this one's text.
-    own_text = text.partition("(while handling ")[0]
-    found = {signature.symptom for signature in matches if re.search(signature.pattern, own_text, re.IGNORECASE)}
-    return frozenset(signature.symptom for signature in matches if signature.unless not in found)
+    matches = _find_matches(SIGNATURES, text)
+    found = {signature.symptom for signature in matches}
+    symptoms = {signature.symptom for signature in matches if signature.unless not in found}
+
+    # A lack of memory that the program was handling does not explain the new exception, because the GPU still worked.
+    own_matches = _find_matches(matches, text.partition("(while handling ")[0])
+    if all(signature.symptom is not Symptom.OUT_OF_MEMORY for signature in own_matches):
+        symptoms |= {signature.symptom for signature in own_matches if signature.unless is Symptom.OUT_OF_MEMORY}
+
+    return frozenset(symptoms)
+
+
+def _find_matches(signatures: Iterable[Signature], text: str) -> list[Signature]:
+    return [signature for signature in signatures if re.search(signature.pattern, text, re.IGNORECASE)]

@@ -203,6 +203,11 @@ class OutOfMemoryTests(TestCase):
             message = f"CUDA error: {fault} (while handling torch.OutOfMemoryError: CUDA out of memory)"
             self.assertIn(Symptom.DEVICE, classify(RankError("RuntimeError", message)))
 
+    def test_handled_lack_of_memory_is_no_fault_of_the_device(self):
+        for handled in ("CUDA error: out of memory", "CUDA error: CUBLAS_STATUS_ALLOC_FAILED"):
+            message = f"no batch size fits (while handling RuntimeError: {handled})"
+            self.assertEqual(classify(RankError("ValueError", message)), {Symptom.OUT_OF_MEMORY})
+
 
 class KernelFaultTests(TestCase):
     quote = "(the device-side assert `t >= 0 && t < n_classes` failed at Loss.cu:245)"
@@ -220,6 +225,13 @@ class KernelFaultTests(TestCase):
         self.assertIn(self.quote, error.message)
         self.assertIn(LATE_HINT, error.message)
         self.assertEqual(classify(error), {Symptom.DEVICE, Symptom.KERNEL_FAULT})
+
+    def test_assert_also_explains_an_allocation_that_fails_in_an_exception_handler(self):
+        for handled in ("KeyError: 'cache'", TRIGGERED):
+            message = f"CUDA error: CUBLAS_STATUS_ALLOC_FAILED (while handling {handled})"
+            error = explain_kernel_fault(RankError("RuntimeError", message), ASSERTION.encode(), {})
+            self.assertIn(self.quote, error.message)
+            self.assertEqual(classify(error), {Symptom.DEVICE, Symptom.KERNEL_FAULT})
 
     def test_other_faults_of_kernels_are_late_too(self):
         for exception in (
