@@ -125,9 +125,9 @@ gpu:
 	set -f; $(PYTHON) -m tools.gpu $(CASES)
 
 ## Run the cases of `make gpu` on the simulated device and with Gloo.
-# Needs what torch-env needs. Many cases wait for a timeout, so they get a third worker.
+# Needs what torch-env needs. With more jobs than cores, a spinning rank could get too little CPU time to be noticed.
 gpu-stand-ins: $(VENV)/ready
-	set -f; $(BIN)/python -m tools.gpu --stand-ins --jobs 3 $(CASES)
+	set -f; $(BIN)/python -m tools.gpu --stand-ins $(CASES)
 
 ## Compare the same jobs under real torchrun and under `flodl-tw launch`. FULL=1 adds torch 2.6 and more outages.
 # Needs nftables and network namespaces. The outages mostly wait, so they get a third worker.

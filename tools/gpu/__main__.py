@@ -82,9 +82,10 @@ def run_case(case: Case, machine: Machine, output: Path) -> Result:
     return Result(case, verdict, time.monotonic() - started_at, detail)
 
 
-def run_side_by_side(cases: Sequence[Case], run: Callable[[Case], Result], jobs: int) -> list[Result]:
+def run_cases(cases: Sequence[Case], run: Callable[[Case], Result], jobs: int) -> list[Result]:
     with ThreadPoolExecutor(jobs) as pool:
-        return list(pool.map(run, cases))
+        results = list(pool.map(run, [case for case in cases if not case.runs_alone]))
+    return results + [run(case) for case in cases if case.runs_alone]
 
 
 def begin(output: Path) -> None:
@@ -105,8 +106,7 @@ def run_on_gpu(options: argparse.Namespace) -> tuple[str, list[Result]]:
 
     cores = len(os.sched_getaffinity(0))
     jobs = options.jobs or max(1, min(MAX_JOBS, cores // HOSTS, machine.free_bytes // JOB_BYTES))
-    results = run_side_by_side([case for case in options.cases if not case.runs_alone], run, jobs)
-    results += [run(case) for case in options.cases if case.runs_alone]
+    results = run_cases(options.cases, run, jobs)
 
     with driver_log.open("a", encoding="utf-8") as log:
         log.write(f"After the last case:\n\n{query_driver()}")
@@ -124,7 +124,7 @@ def run_on_stand_ins(options: argparse.Namespace) -> tuple[str, list[Result]]:
         def run(case: Case) -> Result:
             return run_case(case, machines[case.stand_in], options.output)
 
-        results = run_side_by_side(options.cases, run, options.jobs or len(os.sched_getaffinity(0)))
+        results = run_cases(options.cases, run, options.jobs or len(os.sched_getaffinity(0)))
     return "\n".join(machine.describe() for machine in machines.values()), results
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import re
@@ -25,6 +26,9 @@ MAX_JOB_SECS = 240
 STOP_SECS = 3
 FOREIGN_VARIABLES = re.compile(r"SLURM_|FLODL_|PET_|TORCHELASTIC_|MASTER_|(LOCAL_)?(RANK|WORLD_SIZE)$")
 """The variables of a surrounding job, which would make the launchers a part of it."""
+PORTS = range(12000, 29000)
+"""By default, Linux does not assign these, so another case's listener cannot take one while the launchers start."""
+_port_numbers = itertools.count(secrets.randbelow(len(PORTS)))
 interrupted = threading.Event()
 """Set to end every job that is running."""
 
@@ -36,6 +40,14 @@ class WrongResultError(Exception):
 def require(condition: object, problem: str) -> None:
     if not condition:
         raise WrongResultError(problem)
+
+
+def choose_port() -> int:
+    for number in itertools.islice(_port_numbers, len(PORTS)):
+        port = PORTS[number % len(PORTS)]
+        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port
+    raise OSError(f"cannot listen on any port from {PORTS[0]} to {PORTS[-1]}")
 
 
 @dataclass(eq=False)
@@ -82,8 +94,7 @@ class Workspace:
         variables: Mapping[str, str] = {},
     ) -> Iterator[Job]:
         """Start a job, and stop what is left of it on exit. A relative script is one of ``programs``."""
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            port = listener.getsockname()[1]
+        port = choose_port()
         script, *arguments = program
 
         job = Job(self)
