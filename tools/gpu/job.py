@@ -43,6 +43,7 @@ def require(condition: object, problem: str) -> None:
 
 
 def choose_port() -> int:
+    """Return an unused port. The tests' ``free_port`` would need Hypothesis, which a GPU machine may lack."""
     for number in itertools.islice(_port_numbers, len(PORTS)):
         port = PORTS[number % len(PORTS)]
         with suppress(OSError), socket.create_server(("127.0.0.1", port)):
