@@ -35,7 +35,7 @@ def measure_writer(steps: int) -> tuple[float, float]:
     step_secs = 0.0
     with tempfile.TemporaryDirectory() as directory:
         os.environ[VARIABLE] = os.path.join(directory, "step.json")
-        with StepWriter().watch(handler):
+        with StepWriter().watch(SimpleNamespace(callback_handler=handler, state=state)):
             for _ in range(steps):
                 started = time.perf_counter()
                 while (trained := time.perf_counter()) < started + STEP_SECS:

@@ -29,7 +29,7 @@ def read_peak_mib() -> float:
 
 def main(site: str, name: str, mib: str, method: str) -> None:
     sys.path.append(site)
-    restoring = import_module("flodl_resume.restoring")
+    restoring = import_module("flodl_resume.restorations.loading")
     transformers.logging.disable_progress_bar()
     model = create_model(name, int(mib)).requires_grad_(False)
     largest = max(model.parameters(), key=lambda parameter: parameter.numel())

@@ -126,7 +126,7 @@ class StampTests(unittest.TestCase):
         for release in list_releases_since("0.13.0"):
             state = read_state(DATA / release / "stopped-training/out/checkpoint-7")
             stamp = load(f"{PACKAGE}.stamps:read_stamp")(state)
-            self.assertTrue(stamp.is_from_interrupted(job(stamp.job, round=1), 0), release)
-            self.assertTrue(stamp.is_from_interrupted(job("new-job", slurm_job="7", requeues=2), 0), release)
-            self.assertFalse(stamp.is_from_interrupted(job("new-job", slurm_job="7", requeues=1), 0), release)
-            self.assertFalse(stamp.is_from_interrupted(job("new-job", slurm_job="8", requeues=2), 0), release)
+            self.assertTrue(job(stamp.job, round=1).follows(stamp), release)
+            self.assertTrue(job("new-job", slurm_job="7", requeues=2).follows(stamp), release)
+            self.assertFalse(job("new-job", slurm_job="7", requeues=1).follows(stamp), release)
+            self.assertFalse(job("new-job", slurm_job="8", requeues=2).follows(stamp), release)

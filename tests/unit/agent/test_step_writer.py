@@ -22,6 +22,7 @@ class StepWriterTests(unittest.TestCase):
         self.callback = Mock()
         self.handler = SimpleNamespace(**dict.fromkeys(("on_train_begin", "on_step_end", "on_save"), self.callback))
         self.state = SimpleNamespace(max_steps=1e2)
+        self.trainer = SimpleNamespace(callback_handler=self.handler, state=self.state)
 
     def fire(self, event, step):
         self.state.global_step = step
@@ -31,7 +32,7 @@ class StepWriterTests(unittest.TestCase):
         return parse_step_file(self.path.read_bytes())
 
     def test_each_change_is_one_write(self):
-        with self.writer.watch(self.handler), patch.object(os, "pwrite", wraps=os.pwrite) as write:
+        with self.writer.watch(self.trainer), patch.object(os, "pwrite", wraps=os.pwrite) as write:
             self.fire("on_train_begin", 20)
             self.assertEqual(self.read(), (20, 20, 100, 20))
             for event in ("on_step_end", "on_step_end", "on_save"):
@@ -41,19 +42,19 @@ class StepWriterTests(unittest.TestCase):
 
     def test_failed_callback_counts_the_step_but_not_the_save(self):
         self.callback.side_effect = OSError
-        with self.writer.watch(self.handler):
+        with self.writer.watch(self.trainer):
             for event in ("on_step_end", "on_save"):
                 self.assertRaises(OSError, self.fire, event, 33)
         self.assertEqual(self.read(), (33, 0, 100, None))
 
     def test_shorter_values_replace_longer_ones(self):
-        with self.writer.watch(self.handler):
+        with self.writer.watch(self.trainer):
             for step, self.state.max_steps in ((2**53, 2**53), (0, float("inf"))):
                 self.fire("on_train_begin", step)
         self.assertEqual(self.read(), (0, 0, None, None))
 
     def test_writer_survives_failures_and_recovers(self):
-        with self.writer.watch(self.handler):
+        with self.writer.watch(self.trainer):
             os.mkfifo(self.path)
             self.fire("on_train_begin", 0)
             self.path.unlink()
@@ -64,7 +65,7 @@ class StepWriterTests(unittest.TestCase):
         self.assertEqual(self.read(), (1, 0, 100, 1))
 
     def test_copy_neither_writes_nor_closes_the_descriptor(self):
-        with self.writer.watch(self.handler):
+        with self.writer.watch(self.trainer):
             self.fire("on_step_end", 1)
             copy.deepcopy(self.writer).record_save(self.state)
             self.assertIsNone(self.read().saved_step)
@@ -72,5 +73,5 @@ class StepWriterTests(unittest.TestCase):
         self.assertEqual(self.read().step, 2)
 
     def test_alarm_reaches_the_program(self):
-        with self.writer.watch(self.handler), patch.object(os, "pwrite", side_effect=TimeoutError("too slow")):
+        with self.writer.watch(self.trainer), patch.object(os, "pwrite", side_effect=TimeoutError("too slow")):
             self.assertRaises(TimeoutError, self.fire, "on_step_end", 1)

@@ -1,28 +1,28 @@
-"""The corrections to one call of ``Trainer.train`` that do not need ``--auto-resume``.
+"""Applies the corrections to one call of ``Trainer.train``, with or without ``--auto-resume``.
 
-They add no collective and no file, and wrap nothing that runs in every step.
+They add no file, and wrap nothing that runs in every step. Each prints a line if it changes something.
 """
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from . import adapters
 from .call import Call
-from .checkpoints import find_named_path, get_path
-from .console import announce
-from .continuing import Chooser, Continuation
+from .checkpoints import find_named_path
+from .continuing import Continuation
+from .decisions.rewinds import keep_furthest
 from .internals import is_recognized
+from .proof import Proof
 from .record import FatalCannotResumeError
-from .rewinds import Rewind
+from .restorations import adapters
+from .restorations.loading import Loader, load_best_model
+from .restorations.syncing import sync_before_rotation
 from .stamps import Stamper
-from .syncing import sync_before_rotation
 from .unsaved import find_unsaved
-from .wrapping import BeginHook, wrap_method
+from .wrapping import Patches
 
 DEFAULT_ADVICE = "pass get_last_checkpoint(output_dir) as resume_from_checkpoint, or pass none and use --auto-resume"
 
@@ -30,11 +30,9 @@ DEFAULT_ADVICE = "pass get_last_checkpoint(output_dir) as resume_from_checkpoint
 class History:
     """The earlier calls of ``train`` in this process."""
 
-    def __init__(self) -> None:
-        self.trainings = 0
-        """The number of those that have returned. After an error, the program may try the same training again."""
-        self.has_announced_rewind = False
-        self.refusal = ""
+    trainings = 0
+    """The number of those that have returned. After an error, the program may try the same training again."""
+    refusal = ""
 
     def repeat_refusal(self) -> None:
         """Raise an earlier refusal again. A program that starts over after any error now has the loaded weights."""
@@ -48,111 +46,51 @@ history = History()
 def run_corrected(call: Call) -> Any:
     """Train from the checkpoint that the program has chosen, if any."""
     history.repeat_refusal()
-    with Corrections(call, find_named_path(call.trainer.args.output_dir, call.named)).apply():
+    with correct(call, call.named):
         return call.train(call.named)
 
 
-def _load_best(trainer: Any, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    from .restoring import load_best_model
+@contextmanager
+def correct(
+    call: Call, argument: Any, advice: str | None = DEFAULT_ADVICE, gather: Callable[[Any], list[Any]] | None = None
+) -> Iterator[Loader]:
+    """Correct a training that gets this ``resume_from_checkpoint``.
 
-    return load_best_model(trainer, load, *args, **kwargs)
-
-
-class Corrections:
-    """``path`` is the checkpoint that Trainer will load, if any.
-
-    Only ``--auto-resume`` has a ``gather``, which returns each rank's value. ``advice`` ends the warning
-    about a restart that starts over.
+    ``advice`` ends the warning about a restart that starts over. It is None if ``--auto-resume`` chooses the
+    checkpoints. Only that option has a ``gather``, which returns each rank's value.
     """
+    trainer = call.trainer
+    path = find_named_path(trainer.args.output_dir, argument) or ""
+    loader = Loader(trainer, path)
+    try:
+        with Patches() as patches:
+            patches.wrap(trainer, "_load_best_model", partial(load_best_model, trainer))
+            sync_before_rotation(trainer, patches)
+            if path:
+                patches.wrap_once(trainer, adapters.LOAD_METHOD, loader.load)
+                adapters.correct_load(trainer, path, patches)
+            if path and gather is not None:
+                patches.before_begin(trainer, partial(loader.check_together, gather))
 
-    def __init__(
-        self,
-        call: Call,
-        path: str | None,
-        chooser: Chooser = Chooser.PROGRAM,
-        gather: Callable[[Any], list[Any]] | None = None,
-        advice: str = DEFAULT_ADVICE,
-    ) -> None:
-        self._call = call
-        self._trainer = call.trainer
-        self._path = path
-        self._chooser = chooser
-        self._gather = gather
-        self._advice = advice
-        self._continuation: Continuation | None = None
+            # A restarted search tries other hyperparameters, so its trials never continue earlier ones.
+            if is_recognized(trainer) and not call.is_search:
+                _follow_training(call, loader, patches, advice)
+            elif path:
+                patches.after_begin(trainer, loader.check)
+            yield loader
+        history.trainings += 1
+    except FatalCannotResumeError as error:
+        history.refusal = str(error)
+        raise
 
-    @contextmanager
-    def apply(self) -> Iterator[None]:
-        try:
-            with ExitStack() as stack:
-                stack.enter_context(wrap_method(self._trainer, "_load_best_model", partial(_load_best, self._trainer)))
-                stack.enter_context(sync_before_rotation(self._trainer))
-                # A restarted search tries other hyperparameters, so its trials never continue earlier ones.
-                if is_recognized(self._trainer) and not self._call.is_search:
-                    self._follow_training(stack)
-                if self._path:
-                    self._complete_load(stack, self._path)
-                yield
-            history.trainings += 1
-        except FatalCannotResumeError as error:
-            history.refusal = str(error)
-            raise
 
-    @property
-    def _is_own(self) -> bool:
-        return self._continuation is not None and self._continuation.is_own
+def _follow_training(call: Call, loader: Loader, patches: Patches, advice: str | None) -> None:
+    stamper = Stamper(call, history.trainings, find_unsaved(call.trainer, loader.path), patches)
+    continuation = Continuation(stamper, loader, is_chosen=advice is None) if loader.path else None
 
-    def _complete_load(self, stack: ExitStack, path: str) -> None:
-        from .restoring import Restorer
+    def begin() -> None:
+        is_own = continuation is not None and Proof.THIS_JOB in continuation.proof
+        keep_furthest(stamper, None if is_own else advice)
 
-        restorer = Restorer(self._trainer, path)
-        until_loaded = stack.enter_context(ExitStack())
-        until_loaded.enter_context(restorer.watch(adapters.LOAD_METHOD))
-        until_loaded.enter_context(adapters.load_all(self._trainer, path))
-        until_loaded.enter_context(adapters.correct_load(self._trainer))
-
-        def check() -> None:
-            until_loaded.close()
-            if self._gather is None:
-                restorer.check_alone(is_same_model=self._is_own)
-            else:
-                restorer.check_together(self._gather)
-
-        stack.enter_context(wrap_method(self._trainer.callback_handler, "on_train_begin", BeginHook(before=check)))
-
-    def _follow_training(self, stack: ExitStack) -> None:
-        trainer = self._trainer
-        job = self._call.job
-        stamper = Stamper(trainer, job, history.trainings, find_unsaved(trainer, self._path))
-        stack.enter_context(stamper.watch())
-
-        rewind = None
-        if job.is_restart and self._chooser is not Chooser.OPTION:
-            rewind = Rewind(trainer, job, history.trainings)
-            stack.enter_context(rewind.watch())
-
-        def begin() -> None:
-            if rewind is not None:
-                rewind.begin()
-                self._announce_rewind(rewind)
-            stamper.has_announced_rewind = history.has_announced_rewind
-
-        stack.enter_context(wrap_method(trainer.callback_handler, "on_train_begin", BeginHook(before=begin)))
-        if self._path:
-            # A later wrapper runs first. This one must, because it restores the step that ``begin`` reads.
-            self._continuation = Continuation(self._call, os.path.realpath(self._path), self._chooser, stamper)
-            stack.enter_context(self._continuation.watch())
-
-    def _announce_rewind(self, rewind: Rewind) -> None:
-        # A program that has chosen an earlier checkpoint of its own may know that the later one is incomplete.
-        if rewind.furthest is None or self._is_own or history.has_announced_rewind:
-            return
-        history.has_announced_rewind = True
-
-        if not rewind.is_announced():
-            path = get_path(rewind.directory, rewind.furthest.step)
-            announce(
-                self._trainer.args,
-                f"warning: the job is starting over from step {self._trainer.state.global_step}, although it had saved "
-                f"{path}, which is kept until training passes it. To resume instead, {self._advice}",
-            )
+    if call.job.is_restart and advice is not None:
+        patches.after_begin(call.trainer, begin)

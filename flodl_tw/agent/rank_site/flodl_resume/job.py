@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 
 class Job(NamedTuple):
@@ -23,6 +23,13 @@ class Job(NamedTuple):
 
     def encode(self) -> str:
         return json.dumps(self)
+
+    def follows(self, writer: Any) -> bool:
+        """Return whether this job wrote a Stamp or an Origin before its latest restart or requeue."""
+        is_restarted = writer.job == self.id and writer.round < self.round
+        # One allocation may run several launches.
+        is_requeued = writer.slurm_job == self.slurm_job and writer.requeues < self.requeues
+        return bool(is_restarted or is_requeued)
 
     @property
     def is_restart(self) -> bool:

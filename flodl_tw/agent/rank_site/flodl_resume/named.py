@@ -14,8 +14,9 @@ from typing import Any
 
 from .checkpoints import get_path, list_steps, read_state_time
 from .choice import Survey, list_complete
+from .job import Job
 from .record import Origin, Record
-from .settings import GLOBAL_BATCH, describe_changes
+from .settings import GLOBAL_BATCH, describe_changes, omit
 
 PARTIAL_LOADS = ("ignore_data_skip", "resume_only_model", "jagged_restart_steps")
 """The settings with which another checkpoint would change the result.
@@ -47,10 +48,7 @@ def _is_same_job(old: Origin | None, new: Origin | None) -> bool:
     """Return whether a job names the same checkpoint again, after a restart or a requeue."""
     if old is None or new is None or old.path != new.path:
         return False
-    is_restart = old.job == new.job and old.round < new.round
-    # One allocation may run several launches.
-    is_requeued = bool(new.slurm_job) and old.slurm_job == new.slurm_job and old.requeues < new.requeues
-    return is_restart or is_requeued
+    return Job(new.job, new.round, new.slurm_job, new.requeues).follows(old)
 
 
 def _is_deleted(survey: Survey, path: str) -> bool:
@@ -71,13 +69,12 @@ def _find_latest(survey: Survey, record: Record) -> int:
     return max((step for step in complete if not survey.views[0][step].is_final), default=0)
 
 
-def describe_changed_training(survey: Survey, *, is_own: bool) -> str | None:
+def describe_changed_training(survey: Survey, *, is_restart: bool) -> str | None:
     """Return a warning about the changes for which a program that names no checkpoint would be refused."""
     if survey.record is None:
         return None
-    # Continuation reports another global batch size in the job's own checkpoint.
-    settings = {name: value for name, value in survey.settings.items() if not (is_own and name == GLOBAL_BATCH)}
-    changes = describe_changes(survey.record.settings, settings)
+    # The job's first round has reported another global batch size, and ``differences`` reports a later change.
+    changes = describe_changes(survey.record.settings, omit(survey.settings, [GLOBAL_BATCH] if is_restart else []))
     if not changes:
         return None
     return (

@@ -73,11 +73,10 @@ def is_extended(args: Any, saved: Any) -> bool:
     return bool(math.ceil(args.num_train_epochs) > saved.num_train_epochs)
 
 
-def has_all_steps(trainer: Any, saved: Any, *, is_own: bool) -> bool:
+def has_all_steps(trainer: Any, saved: Any, *, is_same_training: bool) -> bool:
     """Return whether the checkpoint has all the steps that the program asks for."""
     max_steps = trainer.state.max_steps
-    # Another job may have more data, in which case Trainer continues a finished epoch.
-    if trainer.args.max_steps > 0 or max_steps == saved.max_steps or not is_own:
+    if trainer.args.max_steps > 0 or max_steps == saved.max_steps or not is_same_training:
         return bool(saved.global_step >= max_steps)
     # With another global batch size, the steps are not comparable.
     return bool((saved.epoch or 0) >= trainer.args.num_train_epochs - EPOCH_TOLERANCE)
@@ -91,7 +90,6 @@ def has_finished(trainer: Any) -> bool:
     return any(map(has_stopped_early, callbacks)) and bool(trainer.control.should_training_stop)
 
 
-def is_ending_short(state: Any, control: Any) -> bool:
-    """Return whether the epoch that is ending is the last, although it has fewer steps than Trainer had planned."""
-    is_last = math.ceil(state.epoch or 0) >= state.num_train_epochs
-    return is_last and not control.should_training_stop
+def has_ended_by_itself(trainer: Any) -> bool:
+    """Return whether a training that is over has finished. An old Trainer's epochs can end before its last step."""
+    return has_finished(trainer) or not trainer.control.should_training_stop

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Collection, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, NamedTuple
 
-from .wrapping import wrap_method
+from .wrapping import Patches
 
 
 class Plan(NamedTuple):
@@ -25,16 +24,20 @@ class Plan(NamedTuple):
     """These are deleted before any other."""
 
 
-@contextmanager
-def steer_rotation(trainer: Any, make_plan: Callable[[], Plan | None]) -> Iterator[None]:
+def wrap_rotation(trainer: Any, wrapper: Callable[..., Any], patches: Patches) -> None:
+    """Wrap the deletion that follows each save."""
+    patches.wrap(trainer, "_rotate_checkpoints", wrapper)
+    # From transformers 5.2 on, it is a function.
+    patches.wrap(sys.modules.get("transformers.trainer"), "rotate_checkpoints", wrapper)
+
+
+def steer_rotation(trainer: Any, make_plan: Callable[[], Plan | None], patches: Patches) -> None:
     """Make each deletion follow a new plan. Without a plan, Trainer is left alone."""
     wrapper = partial(_list_checkpoints, trainer, make_plan)
-    with ExitStack() as stack:
-        stack.enter_context(wrap_method(trainer, "_sorted_checkpoints", wrapper))
-        # From transformers 5.2 on, it is a function. Trainer's own module calls it at the end of a training.
-        for module in ("transformers.trainer_utils", "transformers.trainer"):
-            stack.enter_context(wrap_method(sys.modules.get(module), "sort_checkpoints", wrapper))
-        yield
+    patches.wrap(trainer, "_sorted_checkpoints", wrapper)
+    # Trainer's own module calls this function at the end of a training.
+    for module in ("transformers.trainer_utils", "transformers.trainer"):
+        patches.wrap(sys.modules.get(module), "sort_checkpoints", wrapper)
 
 
 def _list_checkpoints(

@@ -1,23 +1,24 @@
-"""The entry in a checkpoint's ``trainer_state.json`` that says which job wrote it. It is a stored format.
+"""The entry in a checkpoint's ``trainer_state.json`` that says which training wrote it. It is a stored format.
 
 Format 1 is the item ``flodl_tw`` of ``stateful_callbacks``, whose ``attributes`` are ``format`` and the fields of
 ``Stamp``, of which those with a default may be absent. Readers ignore other keys, and treat another format as no stamp.
 
-Trainer loads that file on every rank, so all ranks reach the same decision without a collective. The file's time would
-not do: clocks differ, a copy gets a new time, and Slurm does not tell a requeued job when it first started.
+The file's time would not do: clocks differ, a copy gets a new time, and Slurm does not tell a requeued job when it
+first started.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from .grouping import GroupedOrder
-from .job import Job
+from .call import Call
 from .positions import get_global_batch_size, get_loader
+from .restorations.grouping import GroupedOrder
+from .settings import describe_for_stamp
 from .unsaved import UnsavedWeights
-from .wrapping import wrap_method
+from .weights import WeightSampler
+from .wrapping import Patches
 
 FORMAT = 1
 KEY = "flodl_tw"
@@ -47,17 +48,10 @@ class Stamp(NamedTuple):
     """Whether the job had already said that its restarts go back."""
     generator_state: str | None = None
     """Rank 0's state from which ``group_by_length`` drew this epoch's order."""
-
-    def is_from_earlier_run(self, job: Job) -> bool:
-        """Return whether this job wrote the checkpoint before its latest restart or requeue."""
-        is_restarted = self.job == job.id and self.round < job.round
-        # One allocation may run several launches.
-        is_requeued = self.slurm_job == job.slurm_job and self.requeues < job.requeues
-        return is_restarted or is_requeued
-
-    def is_from_interrupted(self, job: Job, training_index: int) -> bool:
-        """Return whether it is from an earlier run, and from a training that this run has not completed again."""
-        return self.is_from_earlier_run(job) and self.training_index >= training_index
+    settings: dict[str, Any] | None = None
+    """The writer's settings, callbacks and data, from ``describe_for_stamp``."""
+    weights: list[int | None] | None = None
+    """The writer's ``WeightSampler.describe``."""
 
 
 def read_stamp(state: dict[str, Any]) -> Stamp | None:
@@ -69,6 +63,7 @@ def read_stamp(state: dict[str, Any]) -> Stamp | None:
     except (KeyError, TypeError):
         return None
     numbers = (stamp.round, stamp.requeues, stamp.training_index, stamp.global_batch_size, stamp.uncounted_passes)
+    is_valid = is_valid and isinstance(stamp.settings or {}, dict) and isinstance(stamp.weights or [], list)
     return stamp if is_valid and all(isinstance(number, int) for number in numbers) else None
 
 
@@ -80,57 +75,52 @@ def take_stamp(state: Any) -> Stamp | None:
 
 
 class Stamper:
-    """Stamps the checkpoints of one training."""
+    """Describes one training, and stamps its checkpoints. ``patches`` last until it ends."""
 
-    def __init__(self, trainer: Any, job: Job, training_index: int, unsaved: UnsavedWeights | None) -> None:
+    def __init__(self, call: Call, training_index: int, unsaved: UnsavedWeights | None, patches: Patches) -> None:
+        trainer = call.trainer
+        self.call = call
+        self.trainer = trainer
+        self.patches = patches
         self.training_index = training_index
         self.unsaved = unsaved
+        self.settings = describe_for_stamp(trainer)
         self.uncounted_passes = 0
         self.has_announced_rewind = False
-        self.grouped_order = GroupedOrder(trainer)
+        self.grouped_order = GroupedOrder(trainer, patches)
         self.saved_step: int | None = None
-        self._trainer = trainer
-        self._job = job
+        self.stopping_evaluation_step: int | None = None
+        self._sampler = WeightSampler(trainer)
         self._epoch_end_step: int | None = None
         self._pass_end_step: int | None = None
-        self._stopping_evaluation_step: int | None = None
+        patches.before(trainer, "_save_checkpoint", self._begin_save)
+        patches.before(trainer.callback_handler, "on_epoch_end", self._end_epoch)
+        patches.wrap(trainer.callback_handler, "on_evaluate", self._evaluate)
+        # The stamp stays until then, because a callback may write a checkpoint's state again.
+        patches.callback(lambda: take_stamp(trainer.state))
 
-    @contextmanager
-    def watch(self) -> Iterator[None]:
-        trainer = self._trainer
-        with ExitStack() as stack:
-            stack.enter_context(self.grouped_order.watch())
-            stack.enter_context(wrap_method(trainer, "_save_checkpoint", self._save))
-            stack.enter_context(wrap_method(trainer.callback_handler, "on_epoch_end", self._end_epoch))
-            stack.enter_context(wrap_method(trainer.callback_handler, "on_evaluate", self._evaluate))
-            # The stamp stays until then, because a callback may write a checkpoint's state again.
-            stack.callback(lambda: take_stamp(trainer.state))
-            yield
-
-    def _end_epoch(self, on_epoch_end: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        control = self._trainer.control
-        self._epoch_end_step = self._trainer.state.global_step
+    def _end_epoch(self) -> None:
+        control = self.trainer.control
+        self._epoch_end_step = self.trainer.state.global_step
         if not control.should_training_stop and not control.should_epoch_stop:
             self._pass_end_step = self._epoch_end_step
-        return on_epoch_end(*args, **kwargs)
 
     def _evaluate(self, on_evaluate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        was_stopping = self._trainer.control.should_training_stop
+        was_stopping = self.trainer.control.should_training_stop
         control = on_evaluate(*args, **kwargs)
         if getattr(control, "should_training_stop", False) and not was_stopping:
-            self._stopping_evaluation_step = self._trainer.state.global_step
+            self.stopping_evaluation_step = self.trainer.state.global_step
         return control
 
-    def _save(self, save_checkpoint: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        self.saved_step = self._trainer.state.global_step
-        if self._trainer.args.should_save:
+    def _begin_save(self) -> None:
+        self.saved_step = self.trainer.state.global_step
+        if self.trainer.args.should_save:
             attributes = {"format": FORMAT, **self._create()._asdict()}
-            self._trainer.state.stateful_callbacks[KEY] = {"args": {}, "attributes": attributes}
-        return save_checkpoint(*args, **kwargs)
+            self.trainer.state.stateful_callbacks[KEY] = {"args": {}, "attributes": attributes}
 
     def _create(self) -> Stamp:
-        trainer = self._trainer
-        job = self._job
+        trainer = self.trainer
+        job = self.call.job
         step = int(trainer.state.global_step)
         # Only accelerate's DataLoaders have this attribute.
         is_exhausted = getattr(get_loader(trainer), "end_of_dataloader", None) is True
@@ -145,9 +135,11 @@ class Stamper:
             get_global_batch_size(trainer),
             follows_epoch_end=step == self._epoch_end_step,
             ends_pass=step == self._pass_end_step or is_exhausted or is_whole_epoch,
-            is_stopped_by_evaluation=step == self._stopping_evaluation_step,
+            is_stopped_by_evaluation=step == self.stopping_evaluation_step,
             uncounted_passes=self.uncounted_passes,
             unsaved_checksum=None if self.unsaved is None else self.unsaved.compute_checksum(),
             has_announced_rewind=self.has_announced_rewind,
             generator_state=self.grouped_order.generator_state,
+            settings=self.settings,
+            weights=self._sampler.describe(),
         )

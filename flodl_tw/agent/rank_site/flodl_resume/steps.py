@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
-from .wrapping import wrap_method
+from .wrapping import Patches
 
 VARIABLE = "FLODL_TW_STEP_FILE"
 MAX_STEP = 2**53
@@ -29,16 +28,17 @@ class StepWriter:
         # A copy of the Trainer must not use this descriptor, whose number may by then belong to a checkpoint.
         return {**vars(self), "_path": None, "_descriptor": None}
 
-    @contextmanager
-    def watch(self, handler: Any) -> Iterator[None]:
-        """Follow the events of Trainer's callback handler. A step counts even if one of its callbacks fails."""
-        wrappers = {"on_train_begin": self._begin_training, "on_step_end": self._end_step, "on_save": self._end_save}
-        with ExitStack() as stack:
-            stack.callback(self._close)
-            for name, wrapper in wrappers.items():
-                if self._path and hasattr(handler, name):
-                    stack.enter_context(wrap_method(handler, name, wrapper))
-            yield
+    def watch(self, trainer: Any) -> Patches:
+        """Follow Trainer's events until the returned context ends."""
+        patches = Patches()
+        patches.callback(self._close)
+        if self._path:
+            # The callbacks may refuse the checkpoint, whereas a step counts even if one of its callbacks fails.
+            patches.after(trainer.callback_handler, "on_train_begin", lambda _: self._begin_training(trainer.state))
+            patches.before(trainer.callback_handler, "on_step_end", lambda: self._write(trainer.state))
+            # StopCallback waits until every rank has written its files.
+            patches.after(trainer.callback_handler, "on_save", lambda _: self.record_save(trainer.state))
+        return patches
 
     def record_save(self, state: Any) -> None:
         self._saved_step = state.global_step
@@ -46,23 +46,10 @@ class StepWriter:
         self._close()
         self._write(state)
 
-    def _begin_training(self, original: Callable[..., Any], args: Any, state: Any, *rest: Any, **kwargs: Any) -> Any:
-        # The callbacks may refuse the checkpoint.
-        control = original(args, state, *rest, **kwargs)
+    def _begin_training(self, state: Any) -> None:
         self._start_step = state.global_step
         self._saved_step = state.global_step
         self._write(state)
-        return control
-
-    def _end_step(self, original: Callable[..., Any], args: Any, state: Any, *rest: Any, **kwargs: Any) -> Any:
-        self._write(state)
-        return original(args, state, *rest, **kwargs)
-
-    def _end_save(self, original: Callable[..., Any], args: Any, state: Any, *rest: Any, **kwargs: Any) -> Any:
-        # StopCallback waits until every rank has written its files.
-        control = original(args, state, *rest, **kwargs)
-        self.record_save(state)
-        return control
 
     def _write(self, state: Any) -> None:
         if not self._path:

@@ -9,6 +9,7 @@ command, some scripts refuse an ``output_dir`` that has files but no checkpoint,
 
 from __future__ import annotations
 
+import itertools
 import os
 import shlex
 import zipfile
@@ -63,9 +64,5 @@ def _has_truncated_rng_state(survey: Survey, step: int) -> bool:
 def _find_free_path(directory: str, step: int) -> str:
     # Scripts search for the word "checkpoint". Trainer does not upload a name that starts with an underscore.
     first = os.path.join(directory, f"_incomplete-{step}")
-    path = first
-    count = 1
-    while os.path.lexists(path):
-        count += 1
-        path = f"{first}-{count}"
-    return path
+    paths = (first if number == 1 else f"{first}-{number}" for number in itertools.count(1))
+    return next(path for path in paths if not os.path.lexists(path))

@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from .adapters import is_sharded
+from .restorations.adapters import is_sharded
 from .weights import sample_parameters
 
 

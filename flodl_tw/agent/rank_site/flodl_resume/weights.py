@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from .settings import compute_checksum
+from .rows import compute_checksum
 
 SAMPLED_VALUES = 32
 
@@ -17,25 +17,31 @@ class WeightSampler:
         self._trainer = trainer
         # After a hyperparameter search, there is no model until model_init runs again.
         named = () if trainer.model is None else trainer.model.named_parameters()
-        self._names = {name for name, parameter in named if parameter.requires_grad}
+        self.names = {name for name, parameter in named if parameter.requires_grad}
 
-    def compute_checksum(self) -> int | None:
+    def compute_checksum(self, *, is_rounded: bool = False) -> int | None:
         """Return the checksum, or None if DeepSpeed or FSDP holds the weights."""
         if self._trainer.is_deepspeed_enabled or self._trainer.is_fsdp_enabled:
             return None
         named = self._trainer.model.named_parameters()
-        return sample_parameters(parameter for name, parameter in named if name in self._names)
+        return sample_parameters((each for name, each in named if name in self.names), is_rounded=is_rounded)
+
+    def describe(self) -> list[int | None]:
+        """Return checksums of the names and of the values. The second is the same after a save in bfloat16."""
+        return [compute_checksum(sorted(self.names)), self.compute_checksum(is_rounded=True)]
 
 
-def sample_parameters(parameters: Iterable[Any]) -> int:
+def sample_parameters(parameters: Iterable[Any], *, is_rounded: bool = False) -> int:
     """Return a checksum of a few values of each parameter."""
     import torch
 
     samples = []
     for parameter in parameters:
-        # Reading a subclass, such as a DTensor, could need a collective.
-        if type(parameter) is torch.nn.Parameter and not parameter.is_meta:
+        # Reading a subclass, such as a DTensor, could need a collective. An offloaded parameter may have no memory.
+        is_plain = type(parameter) is torch.nn.Parameter and parameter.layout is torch.strided
+        if is_plain and not parameter.is_meta and (parameter.untyped_storage().size() or not parameter.numel()):
             values = parameter.detach().flatten()
             # An odd stride does not stay in one column of a matrix.
-            samples.append(values[:: len(values) // SAMPLED_VALUES | 1].tolist())
+            values = values[:: len(values) // SAMPLED_VALUES | 1].cpu()
+            samples.append((values.bfloat16() if is_rounded and values.is_floating_point() else values).tolist())
     return compute_checksum(samples)

@@ -6,8 +6,9 @@ program finds by their index.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
 from operator import getitem
 from typing import Any
 
@@ -26,46 +27,57 @@ class _Replacement:
         return getitem, ([self.__wrapped__], 0)
 
 
-@contextmanager
-def wrap_method(owner: Any, name: str, wrapper: Callable[..., Any]) -> Iterator[None]:
-    """Replace a method, if it exists, with ``wrapper``, which receives the original as its first argument."""
-    if not hasattr(owner, name):
-        yield
+class Patches(ExitStack):
+    """The wrappers that last until this context ends. A later one starts before an earlier one, and ends after it."""
+
+    def wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+        """Replace a method, if it exists, with ``wrapper``, which receives the original as its first argument."""
+        if hasattr(owner, name):
+            replacement = _Replacement(wrapper, getattr(owner, name))
+            is_inherited = name not in vars(owner)
+            setattr(owner, name, replacement)
+            self.callback(_unwrap, owner, name, replacement, is_inherited)
+
+    def wrap_once(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+        """Wrap the first call. auto_find_batch_size restarts Trainer's loop, but does not load the weights again."""
+        unused = [wrapper]
+
+        def call(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            return unused.pop()(method, *args, **kwargs) if unused else method(*args, **kwargs)
+
+        self.wrap(owner, name, call)
+
+    def before(self, owner: Any, name: str, action: Callable[[], None]) -> None:
+        self.wrap(owner, name, partial(_call_before, action))
+
+    def after(self, owner: Any, name: str, action: Callable[[Any], None]) -> None:
+        """Pass each result of a method to ``action``."""
+        self.wrap(owner, name, partial(_call_after, action))
+
+    def before_begin(self, trainer: Any, action: Callable[[], None]) -> None:
+        self.wrap_once(trainer.callback_handler, "on_train_begin", partial(_call_before, action))
+
+    def after_begin(self, trainer: Any, action: Callable[[], None]) -> None:
+        self.wrap_once(trainer.callback_handler, "on_train_begin", partial(_call_after, lambda control: action()))
+
+
+def _unwrap(owner: Any, name: str, replacement: _Replacement, is_inherited: bool) -> None:
+    if getattr(owner, name) is not replacement:
+        # The program has replaced the method meanwhile.
         return
-
-    is_inherited = name not in vars(owner)
-    original = getattr(owner, name)
-    replacement = _Replacement(wrapper, original)
-    setattr(owner, name, replacement)
-    try:
-        yield
-    finally:
-        # The program may have replaced the method meanwhile.
-        if getattr(owner, name) is replacement:
-            if is_inherited:
-                # Assigning the bound method would create a reference cycle, which keeps the model in memory.
-                delattr(owner, name)
-            else:
-                setattr(owner, name, original)
+    if is_inherited:
+        # Assigning the bound method would create a reference cycle, which keeps the model in memory.
+        delattr(owner, name)
+    else:
+        setattr(owner, name, replacement.__wrapped__)
 
 
-class BeginHook:
-    """A wrapper of ``on_train_begin`` that calls one function before the program's callbacks, and one after them."""
+def _call_before(action: Callable[[], None], method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    action()
+    return method(*args, **kwargs)
 
-    def __init__(self, *, before: Callable[[], None] | None = None, after: Callable[[], None] | None = None) -> None:
-        self._before = before
-        self._after = after
-        self._has_run = False
 
-    def __call__(self, on_train_begin: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if self._has_run:
-            # After an out-of-memory error, auto_find_batch_size restarts the loop without reloading the weights.
-            return on_train_begin(*args, **kwargs)
-        self._has_run = True
-
-        if self._before is not None:
-            self._before()
-        control = on_train_begin(*args, **kwargs)
-        if self._after is not None:
-            self._after()
-        return control
+def _call_after(action: Callable[[Any], None], method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    result = method(*args, **kwargs)
+    action(result)
+    return result

@@ -7,7 +7,7 @@ from unittest import mock
 
 import torch
 import transformers
-from flodl_resume import restoring
+from flodl_resume.restorations import loading
 
 SIZE = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
 
@@ -48,9 +48,9 @@ class UnusualModelTests(unittest.TestCase):
         """Save and load as Trainer does, and then load the rest."""
         with tempfile.TemporaryDirectory() as path:
             saved.save_pretrained(path, state_dict=saved.state_dict(), **options)
-            files = restoring._list_tensors(path)
-            model.load_state_dict(restoring._read(files, files), strict=False)
-            restoring.load_renamed(model, path)
+            files = loading._list_tensors(path)
+            model.load_state_dict(loading._read(files, files), strict=False)
+            loading.load_renamed(model, path)
 
     def assert_restored(self, create, **options):
         saved = randomize(create())
@@ -80,7 +80,7 @@ class UnusualModelTests(unittest.TestCase):
 
     def test_large_tensors_in_several_files(self):
         for create, parts in ((create_llava, 100), (create_experts, 4), (create_experts, 1)):
-            with mock.patch.object(restoring, "MODEL_PARTS", parts):
+            with mock.patch.object(loading, "MODEL_PARTS", parts):
                 self.assert_restored(create, max_shard_size=5000)
 
     def test_pickled_weights(self):
@@ -88,12 +88,12 @@ class UnusualModelTests(unittest.TestCase):
         model = randomize(create_llava())
         with tempfile.TemporaryDirectory() as path:
             saved.save_pretrained(path)
-            files = restoring._list_tensors(path)
-            values = restoring._read(files, files)
+            files = loading._list_tensors(path)
+            values = loading._read(files, files)
             torch.save(values, f"{path}/pytorch_model.bin")
             os.remove(f"{path}/model.safetensors")
             model.load_state_dict(values, strict=False)
-            self.assertGreater(restoring.load_renamed(model, path), 0)
+            self.assertGreater(loading.load_renamed(model, path), 0)
         torch.testing.assert_close(model.state_dict(), saved.state_dict(), rtol=0, atol=0)
 
     def test_unmatched_names_are_left_alone(self):
@@ -106,7 +106,7 @@ class UnusualModelTests(unittest.TestCase):
 
     def test_matching_names_need_no_internals(self):
         config = transformers.LlamaConfig(**SIZE, vocab_size=32, tie_word_embeddings=True)
-        with mock.patch.object(restoring, "plan_conversions", None):
+        with mock.patch.object(loading, "plan_conversions", None):
             self.assert_restored(lambda: transformers.LlamaForCausalLM(config))
 
     def test_other_shape_is_not_broadcast(self):

@@ -6,7 +6,8 @@ from contextlib import suppress
 from types import SimpleNamespace
 from unittest.mock import MagicMock, Mock, patch
 
-from flodl_tw.agent.rank_site.flodl_resume.adapters import correct_load, load_all
+from flodl_tw.agent.rank_site.flodl_resume.restorations.adapters import correct_load
+from flodl_tw.agent.rank_site.flodl_resume.wrapping import Patches
 from tests.unit.agent.resume.cases import ChoiceTestCase
 
 
@@ -56,10 +57,12 @@ class WideningModel(PeftModel):
 class AdapterTests(ChoiceTestCase):
     def load(self, model, *args, optimizer=None, optimizer_arguments=None, **kwargs):
         trainer = SimpleNamespace(model=model, optimizer=optimizer, is_deepspeed_enabled=False, is_fsdp_enabled=False)
+        trainer.args = SimpleNamespace(process_index=1)
         trainer.optimizer_cls_and_kwargs = optimizer_arguments and (object, optimizer_arguments)
         trainer._load_from_checkpoint = lambda path: model.load_adapter(path, *args, **kwargs)
         peft = SimpleNamespace(PeftModel=PeftModel)
-        with patch.dict(sys.modules, peft=peft), correct_load(trainer):
+        with patch.dict(sys.modules, peft=peft), Patches() as patches:
+            correct_load(trainer, "checkpoint-5", patches)
             result = trainer._load_from_checkpoint("checkpoint-5")
         self.assertNotIn("load_adapter", vars(model))
         return result
@@ -122,8 +125,10 @@ class AdapterTests(ChoiceTestCase):
             model.peft_config = model.active_adapters = ["default"]
             model.load_adapter = Mock()
             trainer = SimpleNamespace(model=model, optimizer=None, is_deepspeed_enabled=False, is_fsdp_enabled=False)
+            trainer.args = SimpleNamespace(process_index=1)
             trainer._load_from_checkpoint = lambda: [model.load_adapter(str(each), each.name) for each in loaded]
-            with patch.dict(sys.modules, peft=SimpleNamespace(PeftModel=PeftModel)), load_all(trainer, str(path)):
+            with patch.dict(sys.modules, peft=SimpleNamespace(PeftModel=PeftModel)), Patches() as patches:
+                correct_load(trainer, str(path), patches)
                 trainer._load_from_checkpoint()
             return [call.args for call in model.load_adapter.call_args_list[len(loaded) :]]
 

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 from unittest import TestCase
 
-from flodl_tw.agent.rank_site.flodl_resume.patience import COUNTER, Patience
+from flodl_tw.agent.rank_site.flodl_resume.decisions.patience import COUNTER, Patience
 from flodl_tw.agent.rank_site.flodl_resume.stamps import read_stamp
 from tests.unit.agent.resume.cases import create_stamp
 
@@ -21,7 +21,7 @@ def resume(*, is_stopping=True, eval_steps=5, strategy="steps", other=None, **st
     }
     history = [{"step": 5, "eval_loss": 1}]
     saved = SimpleNamespace(global_step=5, eval_steps=eval_steps, log_history=history, stateful_callbacks=callbacks)
-    args = SimpleNamespace(eval_strategy=strategy, eval_on_start=False)
+    args = SimpleNamespace(eval_strategy=strategy, eval_on_start=False, process_index=1, disable_tqdm=True)
     patience = Patience(args, saved, read_stamp({"global_step": 5, "stateful_callbacks": create_stamp(**stamp)}))
 
     stopper = Stopper()

@@ -1,4 +1,4 @@
-"""The list from which Trainer deletes, and the checkpoint that a restart keeps."""
+"""The list from which Trainer deletes, and the sync before a deletion."""
 
 import errno
 import os
@@ -8,11 +8,10 @@ from types import SimpleNamespace
 from unittest.mock import Mock, patch
 
 from flodl_tw.agent.rank_site.flodl_resume.checkpoints import list_steps
-from flodl_tw.agent.rank_site.flodl_resume.job import Job
-from flodl_tw.agent.rank_site.flodl_resume.rewinds import find_furthest
+from flodl_tw.agent.rank_site.flodl_resume.restorations.syncing import Syncer, is_own_file, sync_checkpoint
 from flodl_tw.agent.rank_site.flodl_resume.rotation import Plan, steer_rotation
-from flodl_tw.agent.rank_site.flodl_resume.syncing import Syncer, is_own_file, sync_checkpoint
-from tests.unit.agent.resume.cases import ChoiceTestCase, create_stamp
+from flodl_tw.agent.rank_site.flodl_resume.wrapping import Patches
+from tests.unit.agent.resume.cases import ChoiceTestCase
 
 
 class Trainer:
@@ -34,7 +33,8 @@ class PlanTests(ChoiceTestCase):
         for each in (3, 5, 8, 20):
             (self.directory / f"checkpoint-{each}").mkdir(exist_ok=True)
         trainer = Trainer(self.directory, step, best)
-        with steer_rotation(trainer, lambda: plan):
+        with Patches() as patches:
+            steer_rotation(trainer, lambda: plan, patches)
             steps = trainer._rotate_checkpoints()
         self.assertEqual(vars(trainer).keys(), {"args", "state"})
         return steps
@@ -55,24 +55,6 @@ class PlanTests(ChoiceTestCase):
     def test_best_checkpoint_is_recognized_in_any_spelling_of_the_directory(self):
         self.directory = self.directory / ".." / self.directory.name
         self.assertEqual(self.list_for_deletion(20, Plan(expendable=[5]), best=5), [3, 8, 5, 20])
-
-
-class FurthestTests(ChoiceTestCase):
-    def find(self, start_step=0, training=0):
-        stamp = find_furthest(str(self.directory), Job("job", round=1), training, start_step)
-        return stamp and stamp.step
-
-    def test_only_the_jobs_own_later_checkpoints_count(self):
-        self.save(6, stateful_callbacks=create_stamp(step=6))
-        self.save(9, stateful_callbacks=create_stamp(step=9))
-        self.save(12, ranks=[1])
-        self.save(15, stateful_callbacks=create_stamp(step=15, job="other"))
-        self.save(18)
-        self.assertEqual([self.find(), self.find(6), self.find(9)], [9, 9, None])
-
-    def test_training_that_has_run_again_keeps_nothing(self):
-        self.save(9, stateful_callbacks=create_stamp(step=9, training_index=1))
-        self.assertEqual([self.find(training=number) for number in range(3)], [9, 9, None])
 
 
 class SyncTests(ChoiceTestCase):
@@ -112,8 +94,8 @@ class SyncTests(ChoiceTestCase):
         trainer.callback_handler = SimpleNamespace(on_save=lambda: events.append("on_save"))
         own = os.path.realpath(self.directory)
 
-        syncer = Syncer(trainer, own, lambda: events.append("wait"))
-        with patch.dict(sys.modules, {"transformers.trainer": module}), syncer.watch():
+        with patch.dict(sys.modules, {"transformers.trainer": module}), Patches() as patches:
+            Syncer(trainer, own, lambda: events.append("wait"), patches)
             module.rotate_checkpoints(output_dir="of another Trainer")
             module.rotate_checkpoints(output_dir=own)
             trainer.callback_handler.on_save()

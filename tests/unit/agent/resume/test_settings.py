@@ -1,14 +1,15 @@
 """Which changes between two launches ``--auto-resume`` notices."""
 
 import json
+from collections import UserDict
 from enum import Enum
 from types import SimpleNamespace
 from unittest import TestCase
 
+from flodl_tw.agent.rank_site.flodl_resume.rows import sample_rows
 from flodl_tw.agent.rank_site.flodl_resume.settings import (
     describe_changes,
-    describe_training,
-    sample_rows,
+    describe_for_record,
     upgrade_settings,
 )
 
@@ -31,13 +32,14 @@ VALUES = {
 FREE = ("logging_steps", "save_steps", "eval_steps", "local_rank", "dataloader_num_workers", "run_name", "hub_token")
 
 
-def describe(command="", data=(1, 2), batch=ARGUMENTS, model="base", **values):
+def describe(command="", data=(1, 2), batch=ARGUMENTS, model="base", callbacks=(), **values):
     # TrainingArguments computes the batch's values in properties.
     args = type("Arguments", (), dict(batch))()
     vars(args).update(VALUES | dict.fromkeys(FREE, 1) | values)
     config = SimpleNamespace(name_or_path=model)
     trainer = SimpleNamespace(args=args, model=SimpleNamespace(config=config), train_dataset=data)
-    return json.loads(json.dumps(describe_training(trainer, command.split())))
+    trainer.callback_handler = SimpleNamespace(callbacks=callbacks)
+    return json.loads(json.dumps(describe_for_record(trainer, command.split())))
 
 
 class SettingsTests(TestCase):
@@ -66,6 +68,49 @@ class SettingsTests(TestCase):
     def test_dataset_size(self):
         self.assertEqual(describe_changes(describe(), describe(data=[1])), "dataset size was 2, and is now 1")
         self.assertIsNone(describe_changes(describe(data=iter([])), describe(data=iter([]))))
+
+    def test_rows_of_a_list(self):
+        def compare(old, new):
+            return describe_changes(describe(data=old), describe(data=new))
+
+        for old, new in (("a", "b"), (1, 2), (0.5, 0.6), ([1, 2], [1, 3]), ({"x": (1,)}, {"x": (2,)})):
+            self.assertIn("rows have changed", compare([old], [new]), old)
+        self.assertIn("rows have changed", compare([UserDict(x=1)], [UserDict(x=2)]))
+        for old, new in ((0.5, 0.500001), (object(), object()), ({"x": 1, "y": 2}, {"y": 2, "x": 1})):
+            self.assertIsNone(compare([old], [new]), old)
+
+    def test_folds_of_a_long_list_differ(self):
+        rows = list(range(10_000))
+        checksums = {sample_rows(rows[:start] + rows[start + 1000 :]) for start in range(0, 10_000, 1000)}
+        self.assertEqual(len(checksums), 10)
+
+    def test_programs_own_reads_are_never_called(self):
+        calls = []
+        reads = dict.fromkeys(("__getitem__", "__iter__", "items", "keys"), lambda *args: calls.append(args))
+        for base in (list, dict, UserDict, object):
+            value = type("Own", (base,), reads)()
+            self.assertIsNone(sample_rows(value))
+            self.assertIsNotNone(sample_rows([value]))
+        self.assertEqual(calls, [])
+
+    def test_list_that_cannot_be_read_counts_as_equal(self):
+        rows = []
+        rows.append(rows)
+        self.assertIsNone(describe_changes(describe(data=[1]), describe(data=rows)))
+
+    def test_callbacks_count_unless_they_only_report(self):
+        def create(name, module="__main__", base=object, **values):
+            callback = type(name, (base,), {"__module__": module})()
+            vars(callback).update(values)
+            return callback
+
+        progress = create("ProgressCallback", "transformers.trainer_callback")
+        reporters = [progress, create("Bar", base=type(progress)), create("Wandb", "transformers.integrations.utils")]
+        old = describe(callbacks=[create("Timer", start=1), create("Stop", early_stopping_patience=1)])
+        same = [create("Stop", early_stopping_patience=1), create("Timer", start=2), *reporters]
+        self.assertIsNone(describe_changes(old, describe(callbacks=same)))
+        for callbacks in (same[:1], [*same, create("Reset")], [create("Stop", early_stopping_patience=2), same[1]]):
+            self.assertRegex(describe_changes(old, describe(callbacks=callbacks)), "^the set of callbacks was Stop")
 
     def test_dictionary_of_datasets_is_not_sliced(self):
         data = type("DatasetDict", (dict,), {"cache_files": {}})(first=[], second=[])

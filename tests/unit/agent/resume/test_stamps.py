@@ -19,7 +19,7 @@ class StampTests(TestCase):
         self.assertEqual((read().generator_state, read(generator_state="AQ==").generator_state), (None, "AQ=="))
 
     def test_damaged_or_newer_stamp_is_none(self):
-        for changes in ({"format": 2}, {"round": "0"}, {"training_index": None}):
+        for changes in ({"format": 2}, {"round": "0"}, {"training_index": None}, {"settings": [1]}, {"weights": 1}):
             self.assertIsNone(read(**changes), changes)
         for callbacks in (None, [], {}, {"flodl_tw": []}, {"flodl_tw": {"attributes": {"format": 1}}}):
             self.assertIsNone(read_stamp({"global_step": 5, "stateful_callbacks": callbacks}), callbacks)
@@ -36,4 +36,4 @@ class StampTests(TestCase):
             (Job("requeued", 0, "7", 1), True),
             (Job("other job", 1, "8", 1), False),
         ):
-            self.assertEqual(read().is_from_earlier_run(Job.decode(job.encode())), is_own, job)
+            self.assertEqual(Job.decode(job.encode()).follows(read()), is_own, job)

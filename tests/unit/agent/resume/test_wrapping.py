@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from flodl_tw.agent.rank_site import flodl_resume
 from flodl_tw.agent.rank_site.flodl_resume.internals import REQUIRED_METHODS
-from flodl_tw.agent.rank_site.flodl_resume.wrapping import wrap_method
+from flodl_tw.agent.rank_site.flodl_resume.wrapping import Patches
 
 
 class Owner:
@@ -20,7 +20,8 @@ class Owner:
 class WrappingTests(TestCase):
     def test_copy_has_its_own_original_method(self):
         owner = Owner()
-        with wrap_method(owner, "get_self", lambda original: None):
+        with Patches() as patches:
+            patches.wrap(owner, "get_self", lambda original: None)
             self.assertIsNone(owner.get_self())
             data = pickle.dumps(owner)
             copies = (pickle.loads(data), copy.deepcopy(owner))
@@ -30,7 +31,8 @@ class WrappingTests(TestCase):
 
     def test_missing_method_stays_missing(self):
         owner = Owner()
-        with wrap_method(owner, "missing", print):
+        with Patches() as patches:
+            patches.wrap(owner, "missing", print)
             self.assertFalse(hasattr(owner, "missing"))
 
     def test_without_the_option_only_a_recognized_trainer_is_wrapped(self):

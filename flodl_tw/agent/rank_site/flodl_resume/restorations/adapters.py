@@ -16,12 +16,12 @@ import inspect
 import os
 import sys
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
-from .optimizers import follow_parameters
-from .wrapping import wrap_method
+from ..console import announce
+from ..optimizers import follow_parameters
+from ..wrapping import Patches
 
 LOAD_METHOD = "_load_from_checkpoint"
 CONFIG_NAME = "adapter_config.json"
@@ -31,54 +31,37 @@ DEFAULT_ADAPTER = "default"
 DTYPE_NAMES = {"F32": "torch.float32", "F16": "torch.float16", "BF16": "torch.bfloat16"}
 
 
-def load_all(trainer: Any, path: str) -> AbstractContextManager[None]:
-    """Return a context in which Trainer also loads the default adapter of a checkpoint that has several."""
-    return _wrap_load(trainer, partial(_load_all_adapters, os.path.realpath(path)))
+def correct_load(trainer: Any, path: str, patches: Patches) -> None:
+    """Make Trainer load all the adapters of the checkpoint ``path`` exactly, and through host memory."""
+    if not is_sharded(trainer):
+        patches.wrap_once(trainer, LOAD_METHOD, partial(_load_checkpoint, trainer, os.path.realpath(path)))
 
 
-def correct_load(trainer: Any) -> AbstractContextManager[None]:
-    """Return a context in which Trainer loads a checkpoint's adapters exactly, and through host memory."""
-    return _wrap_load(trainer, _load_checkpoint)
-
-
-def _wrap_load(trainer: Any, wrapper: Callable[..., Any]) -> AbstractContextManager[None]:
-    def load_adapters(load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        # With model_init, the model does not exist until now.
-        if not _is_peft_model(trainer.model):
-            return load(*args, **kwargs)
-        return wrapper(trainer, partial(load, *args, **kwargs))
-
-    return nullcontext() if is_sharded(trainer) else wrap_method(trainer, LOAD_METHOD, load_adapters)
-
-
-def _load_all_adapters(path: str, trainer: Any, load_checkpoint: Callable[[], Any]) -> Any:
+def _load_checkpoint(trainer: Any, path: str, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    # With model_init, the model does not exist until now.
     model = trainer.model
-    loaded: set[str] = set()
-
-    def record(load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        loaded.update(os.path.realpath(each) for each in args[:1])
+    if not _is_peft_model(model):
         return load(*args, **kwargs)
+    parents: set[str] = set()
 
-    with wrap_method(model, "load_adapter", record):
-        result = load_checkpoint()
+    def load_adapter(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        parents.update(os.path.dirname(os.path.realpath(each)) for each in args[:1])
+        return _load_exactly(trainer, original, *args, **kwargs)
 
-    has_only_subdirectories = {os.path.dirname(each) for each in loaded} == {path}
-    is_saved = os.path.exists(os.path.join(path, CONFIG_NAME)) and DEFAULT_ADAPTER in model.peft_config
-    if has_only_subdirectories and is_saved:
-        is_trainable = DEFAULT_ADAPTER in model.active_adapters
-        with follow_parameters(trainer, model):
-            _load_exactly(trainer, model.load_adapter, path, DEFAULT_ADAPTER, is_trainable=is_trainable)
+    with follow_parameters(trainer, model), Patches() as patches:
+        patches.wrap(model, "load_adapter", load_adapter)
+        result = load(*args, **kwargs)
+        has_default = os.path.exists(os.path.join(path, CONFIG_NAME)) and DEFAULT_ADAPTER in model.peft_config
+        if has_default and parents == {path}:
+            model.load_adapter(path, DEFAULT_ADAPTER, is_trainable=DEFAULT_ADAPTER in model.active_adapters)
+            announce(trainer.args, "restored the default adapter, which Trainer had skipped")
     return result
 
 
-def _load_checkpoint(trainer: Any, load_checkpoint: Callable[[], Any]) -> Any:
-    model = trainer.model
-    with follow_parameters(trainer, model), wrap_method(model, "load_adapter", partial(_load_exactly, trainer)):
-        return load_checkpoint()
-
-
 def _load_exactly(trainer: Any, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    if _has_saved_dtypes(trainer, *args):
+    if dtypes := _find_saved_dtypes(trainer, *args):
+        if dtypes != {DTYPE_NAMES["F32"]} and "autocast_adapter_dtype" not in kwargs:
+            announce(trainer.args, "restored an adapter in its saved dtype, which PEFT would widen to float32")
         return _load_adapter(load, {"autocast_adapter_dtype": False}, *args, **kwargs)
 
     before = _read_dtypes(trainer.model)
@@ -87,15 +70,16 @@ def _load_exactly(trainer: Any, load: Callable[..., Any], /, *args: Any, **kwarg
 
     if any(before[name] != after[name] for name in before.keys() & after.keys()):
         # The first call has rounded the saved values to the old dtype.
+        announce(trainer.args, "restored an adapter's exact values, which PEFT had rounded")
         return _load_adapter(load, {}, *args, **kwargs)
     return result
 
 
-def _has_saved_dtypes(trainer: Any, path: Any = "", name: Any = None, *rest: Any) -> bool:
-    """Return whether the model has this adapter in the dtypes of its file, and can train it in those."""
+def _find_saved_dtypes(trainer: Any, path: Any = "", name: Any = None, *rest: Any) -> set[str]:
+    """Return the dtypes of an adapter's file if the model has the same ones, and can train it in those."""
     file = os.path.join(path, WEIGHTS_NAME)
     if not os.path.isfile(file) or name not in trainer.model.peft_config:
-        return False
+        return set()
 
     from safetensors import safe_open
 
@@ -107,7 +91,7 @@ def _has_saved_dtypes(trainer: Any, path: Any = "", name: Any = None, *rest: Any
 
     # The gradient scaler refuses float16 parameters.
     needs_widening = trainer.args.fp16 and DTYPE_NAMES["F16"] in own.values()
-    return bool(own) and own.items() <= saved.items() and not needs_widening
+    return set(own.values()) if own.items() <= saved.items() and not needs_widening else set()
 
 
 def _read_dtypes(model: Any) -> dict[str, Any]:

@@ -6,12 +6,12 @@ subclass that has other arguments.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
-from .checkpoints import has_stopped_early
+from ..checkpoints import has_stopped_early, list_callback_states
+from ..console import interject
+from ..stamps import Stamp
 from .evaluations import count_extra
-from .stamps import Stamp
 
 COUNTER = "early_stopping_patience_counter"
 
@@ -23,7 +23,7 @@ class Patience:
     """
 
     def __init__(self, args: Any, saved: Any, stamp: Stamp | None) -> None:
-        states = list(_list_states(saved))
+        states = list(list_callback_states(saved.stateful_callbacks))
         is_stopping = any(values.get("should_training_stop") for name, values in states if name == "TrainerControl")
         # A time limit sets that flag too, and a subclass may overrule the count, for example during a warm-up.
         is_stopped_by_evaluation = is_stopping and (stamp is None or stamp.is_stopped_by_evaluation)
@@ -41,20 +41,10 @@ class Patience:
         for name, states in self._states.items():
             callbacks = [each for each in trainer.callback_handler.callbacks if type(each).__name__ == name]
             for callback, state in zip(reversed(callbacks), reversed(states)):  # noqa: B905  For Python 3.8.
-                setattr(callback, COUNTER, state[COUNTER])
+                if getattr(callback, COUNTER, None) != state[COUNTER]:
+                    interject(trainer.args, f"restored {name}'s count of {state[COUNTER]} toward its patience")
+                    setattr(callback, COUNTER, state[COUNTER])
 
         if self._states and trainer.args.eval_on_start:
             # That evaluation cannot improve on the best one, and may have used up the patience.
             trainer.control.should_training_stop = False
-
-
-def _list_states(saved: Any) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield the class name, and the arguments and attributes, of each saved callback that has the usual form."""
-    for name, states in saved.stateful_callbacks.items():
-        # If a class has several callbacks, each save appends their states to a list.
-        for state in states if isinstance(states, list) else [states]:
-            try:
-                values = {**state.get("args", {}), **state.get("attributes", {})}
-            except (AttributeError, TypeError):
-                continue
-            yield name, values

@@ -1,54 +1,50 @@
 """Continues a dataset without a length from a checkpoint that ended a pass over it.
 
-Trainer skips the batches of all earlier steps in its epoch 0. That leaves this epoch empty, and epoch 1 then begins at
-the first row, as it should.
+An undisturbed run calls ``on_epoch_end`` there, and begins pass N + 1 at the first row. A resumed Trainer instead skips
+the batches of all earlier steps in its epoch 0, finds that epoch empty, calls ``on_epoch_end``, and begins epoch 1.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
 from typing import Any
 
-from .positions import get_loader
-from .stamps import Stamp, Stamper
-from .wrapping import wrap_method
+from ..console import interject
+from ..positions import get_loader
+from ..stamps import Stamp, Stamper
 
 
 class EmptyPass:
     """The resumed epoch, if it turns out to be empty. ``saved`` and ``stamp`` are those of the checkpoint ``path``."""
 
-    def __init__(self, trainer: Any, path: str, saved: Any, stamp: Stamp | None, stamper: Stamper) -> None:
+    def __init__(self, stamper: Stamper, path: str, saved: Any, stamp: Stamp | None) -> None:
+        trainer = stamper.trainer
         self._trainer = trainer
         self._path = path
         self._step = saved.global_step
         self._stamper = stamper
-        self._stack = ExitStack()
-        self._has_ended = False
         self._follows_epoch_end = trainer.args.save_strategy == "epoch" if stamp is None else stamp.follows_epoch_end
         stamper.uncounted_passes = 0 if stamp is None else stamp.uncounted_passes
         self._last_pass = stamper.uncounted_passes + int(saved.epoch or 0)
-
-    @contextmanager
-    def watch(self) -> Iterator[None]:
-        with wrap_method(self._trainer.callback_handler, "on_epoch_end", self._end_epoch), self._stack:
-            yield
+        # If the next pass is empty too, Trainer is right to stop.
+        stamper.patches.wrap_once(trainer.callback_handler, "on_epoch_end", self._end_epoch)
 
     def _end_epoch(self, on_epoch_end: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         trainer = self._trainer
-        # If the next pass is empty too, Trainer is right to stop.
-        if self._has_ended or trainer.state.global_step != self._step:
+        if trainer.state.global_step != self._step:
             return on_epoch_end(*args, **kwargs)
-        self._has_ended = True
+
+        dataset = getattr(get_loader(trainer), "dataset", None)
+        is_misnumbered = self._last_pass and hasattr(dataset, "__dict__") and hasattr(dataset, "set_epoch")
+        if is_misnumbered or self._follows_epoch_end or trainer.control.should_training_stop:
+            interject(trainer.args, "restored the place in the data, which is the end of a pass")
+        if is_misnumbered:
+            self._stamper.patches.wrap(dataset, "set_epoch", self._set_epoch)
 
         # Before 4.57, Trainer would take this for the end of all data, and report a success.
         trainer.control.should_training_stop = False
         # Some versions load this only with the first batch.
         trainer._load_rng_state(self._path)
-
-        dataset = getattr(get_loader(trainer), "dataset", None)
-        if hasattr(dataset, "__dict__"):
-            self._stack.enter_context(wrap_method(dataset, "set_epoch", self._set_epoch))
 
         if not self._follows_epoch_end:
             return on_epoch_end(*args, **kwargs)

@@ -114,13 +114,13 @@ def _plan(
     # Expert 10 must follow expert 9.
     for name in sorted(names, key=dot_natural_key):
         # A rule may match only with the prefix of a compiled model, or only without it.
-        spellings = dict.fromkeys((name, _remove_prefix(name)))
+        spellings = dict.fromkeys((name, remove_prefix(name)))
         candidates = [rename_source_key(each, renamings, converters) for each in spellings]
         candidates.append((name, None))
         if name in known:
             candidates.insert(0, (known[name], None))
         for renamed, pattern in candidates:
-            target = _remove_prefix(renamed)
+            target = remove_prefix(renamed)
             if target in targets:
                 conversion = plan.setdefault(target, Conversion(target, by_pattern.get(pattern)))
                 conversion.sources[name] = pattern
@@ -132,7 +132,7 @@ def _plan_prefixes(rules: dict[str, str], names: Collection[str], targets: Colle
     """Plan for transformers 4, whose rules are regular expressions that only rename."""
     plan = []
     for name in names:
-        plain = _remove_prefix(name)
+        plain = remove_prefix(name)
         candidates = (plain, *(re.sub(pattern, replacement, plain) for pattern, replacement in rules.items()))
         target = next((each for each in candidates if each in targets), None)
         if target is not None:
@@ -140,5 +140,5 @@ def _plan_prefixes(rules: dict[str, str], names: Collection[str], targets: Colle
     return plan
 
 
-def _remove_prefix(name: str) -> str:
+def remove_prefix(name: str) -> str:
     return name[len(COMPILED_PREFIX) :] if name.startswith(COMPILED_PREFIX) else name

@@ -1,4 +1,4 @@
-"""Loads the weights that ``save_pretrained`` has renamed, split or merged, and that Trainer's load therefore skips.
+"""Checks Trainer's load, and adds the weights that it skips because ``save_pretrained`` renamed, split or merged them.
 
 Each rank converts a part of one tensor at a time in host memory, and copies it into place. ``from_pretrained`` would
 need the memory for a second model, and only the program knows how to construct its own.
@@ -9,22 +9,22 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
-from safetensors import safe_open
-from transformers import PreTrainedModel
 
+from ..checkpoints import read_state
+from ..console import announce, interject
+from ..record import CannotResumeError, FatalCannotResumeError, PermanentCannotResumeError
+from ..stamps import Stamp, read_stamp
+from ..weights import WeightSampler
 from .adapters import is_sharded
-from .console import announce
-from .conversion import COMPILED_PREFIX, Conversion, plan_conversions
-from .record import CannotResumeError, FatalCannotResumeError, PermanentCannotResumeError
-from .wrapping import wrap_method
+from .conversion import COMPILED_PREFIX, Conversion, plan_conversions, remove_prefix
 
 WEIGHTS_NAMES = ("model.safetensors", "pytorch_model.bin")
 """In Trainer's order of preference. transformers 4 writes the second one without ``save_safetensors``."""
 REMEDY = "Try another version of flodl-tw or transformers, or start over in a new output_dir"
+KEY_REMEDY = "Load them in the program, or save them under the model's names"
 MODEL_PARTS = 128
 """A tensor that exceeds one such part of the model is divided. A small model's embedding can hold most of its weights.
 
@@ -36,84 +36,112 @@ class LoadWatcher:
     """A hook that sees the result of each ``load_state_dict``. A copy of the model also copies it, so it is small."""
 
     def __init__(self) -> None:
-        self.has_skipped = False
+        self.missing: set[str] | None = None
+        """The model's names that no call has loaded."""
+        self.unexpected: list[str] = []
 
     def __call__(self, model: Any, result: Any) -> None:
-        if not result.missing_keys:
-            self.has_skipped = False
-        elif result.unexpected_keys:
-            self.has_skipped = True
+        missing = set(map(remove_prefix, result.missing_keys))
+        self.missing = missing if self.missing is None else self.missing & missing
+        self.unexpected += result.unexpected_keys
 
 
-class Restorer:
-    """Completes Trainer's load from ``path``. A subclass that loads weights of its own skips nothing."""
+class Loader:
+    """Completes Trainer's load from ``path``, and checks it. A subclass that loads weights of its own skips nothing."""
 
     def __init__(self, trainer: Any, path: str) -> None:
+        self.path = path
+        self.mismatch = ""
+        """A sentence that names a key of each side, if a trained weight has not been loaded."""
         self._trainer = trainer
-        self._path = path
-        self._failure: Exception | None = None
-
-    def watch(self, method: str) -> AbstractContextManager[None]:
-        return wrap_method(self._trainer, method, self.load)
+        self._sampler = WeightSampler(trainer)
+        self._failure = ""
+        self._is_permanent = False
+        self._unloaded: list[int | None] | None = None
+        """A sample of the weights before the load, if that has matched none of the trained ones."""
 
     def load(self, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call one of Trainer's loads, and load the skipped weights. A ``check`` method reports a failure."""
         model = _unwrap(self._trainer.model)
-        # DeepSpeed and FSDP load files of their own, which have the model's names.
-        if is_sharded(self._trainer) or not isinstance(model, PreTrainedModel):
+        # DeepSpeed and FSDP load files of their own, which have the model's names. TorchScript allows no hook.
+        if is_sharded(self._trainer) or isinstance(model, torch.jit.ScriptModule):
             return load(*args, **kwargs)
 
+        before = self._sampler.describe()
         watcher = LoadWatcher()
         with model.register_load_state_dict_post_hook(watcher):
             result = load(*args, **kwargs)
-
-        try:
-            count = load_renamed(self._trainer.model, self._path) if watcher.has_skipped else 0
-        except Exception as error:
-            # The traceback would keep the converted tensors in memory.
-            self._failure = error.with_traceback(None)
+        if not watcher.missing or (watcher.unexpected and self._load_renamed()):
             return result
-        if count:
-            announce(self._trainer.args, f"loaded the renamed tensors that Trainer had skipped, {count:,} in all")
+
+        trained = set(map(remove_prefix, self._sampler.names))
+        if skipped := trained & watcher.missing:
+            saved = min(watcher.unexpected or dict(model.named_parameters()).keys() - watcher.missing, default="")
+            self.mismatch = f"It has keys such as {saved!r}, but lacks the model's {min(skipped)!r}"
+            self._unloaded = before if skipped == trained else None
         return result
+
+    def _load_renamed(self) -> bool:
+        """Return whether there were any renamed weights."""
+        try:
+            count = load_renamed(self._trainer.model, self.path)
+        except Exception as error:
+            self._failure = f"Trainer skipped renamed weights in {self.path}, and loading them raised {error!r}"
+            self._is_permanent = not isinstance(error, (OSError, MemoryError))
+            return True
+        if count:
+            announce(self._trainer.args, f"restored {count:,} weight{'s' * (count > 1)} that Trainer had skipped")
+        return bool(count)
 
     def check_together(self, gather: Callable[[Any], list[Any]]) -> None:
         """Raise CannotResumeError on all ranks if the load has failed on any."""
         if is_sharded(self._trainer):
             return
-        results = gather((self._failure and repr(self._failure), self._is_permanent))
+        results = gather((self._failure, self._is_permanent))
         failures = [text for text, _ in results if text]
         if failures:
             kind = PermanentCannotResumeError if all(each for _, each in results) else CannotResumeError
-            raise kind(f"{self._describe(failures[0])}. {REMEDY}")
+            raise kind(f"{failures[0]}. {REMEDY}")
 
-    def check_alone(self, *, is_same_model: bool) -> None:
-        """Raise an error if the load has failed on this rank, unless the names may differ on purpose."""
-        if self._failure is None:
+    def check(self, stamp: Stamp | None = None, *, is_own: bool = False) -> None:
+        """Report a failure on this rank, after the program's ``on_train_begin``. Only its own checkpoint ends a job."""
+        self.check_conversion(is_own=is_own)
+        # Other ranks may have weights of their own.
+        if self._unloaded is None or self._trainer.args.process_index != 0:
             return
-        problem = self._describe(repr(self._failure))
+
+        # The program may have loaded the weights itself. A checksum of other parameters cannot tell.
+        current = self._sampler.describe()
+        saved = (stamp and stamp.weights) or []
+        is_known = saved[:1] == current[:1]
+        is_loaded = current == saved if is_known else current != self._unloaded
+        if is_loaded:
+            return
+
+        problem = f"Trainer loaded none of the trained weights in {self.path}. {self.mismatch}. {KEY_REMEDY}"
+        if is_own and is_known:
+            raise FatalCannotResumeError(problem)
+        interject(self._trainer.args, f"warning: {problem}")
+
+    def check_conversion(self, *, is_own: bool) -> None:
+        if not self._failure:
+            return
         if not self._is_permanent:
-            raise CannotResumeError(problem)
-        if is_same_model:
-            raise FatalCannotResumeError(f"{problem}. {REMEDY}")
+            raise CannotResumeError(self._failure)
+        if is_own:
+            raise FatalCannotResumeError(f"{self._failure}. {REMEDY}")
         # The model may have another head than the checkpoint, and rules for renaming that this module does not know.
-        announce(self._trainer.args, f"warning: {problem}")
-
-    @property
-    def _is_permanent(self) -> bool:
-        return self._failure is not None and not isinstance(self._failure, (OSError, MemoryError))
-
-    def _describe(self, failure: str) -> str:
-        return f"Trainer skipped renamed weights in {self._path}, and loading them raised {failure}"
+        interject(self._trainer.args, f"warning: {self._failure}")
 
 
 def load_best_model(trainer: Any, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Wrap ``Trainer._load_best_model``. This makes no collective, because only some ranks may get here."""
-    restorer = Restorer(trainer, trainer.state.best_model_checkpoint)
-    result = restorer.load(load, *args, **kwargs)
+    loader = Loader(trainer, trainer.state.best_model_checkpoint)
+    result = loader.load(load, *args, **kwargs)
     # Rank 0 may have returned from ``train``, and removed the checkpoints.
-    if trainer.args.should_save or os.path.exists(trainer.state.best_model_checkpoint):
-        restorer.check_alone(is_same_model=True)
+    if trainer.args.should_save or os.path.exists(loader.path):
+        loader.check_conversion(is_own=True)
+        loader.check(read_stamp(read_state(loader.path)) if loader.mismatch else None)
     return result
 
 
@@ -123,6 +151,8 @@ def _unwrap(model: Any) -> Any:
 
 def load_renamed(wrapper: Any, path: str) -> int:
     """Copy the tensors that a checkpoint has under other names into a model, and return their number."""
+    from transformers import PreTrainedModel
+
     model = _unwrap(wrapper)
     prefix = "" if model is wrapper else COMPILED_PREFIX
     files = _list_tensors(path) if isinstance(model, PreTrainedModel) else {}
@@ -171,6 +201,8 @@ def _read(names: Iterable[str], files: dict[str, str]) -> dict[str, Any]:
 
 def _read_file(path: str, names: list[str] | None = None) -> dict[str, Any]:
     """Return these tensors of a file. Without ``names``, return all of its names, perhaps without their tensors."""
+    from safetensors import safe_open
+
     if path.endswith(".bin"):
         values = torch.load(path, map_location="cpu", mmap=True, weights_only=True)
         return {name: values[name] for name in names or values}

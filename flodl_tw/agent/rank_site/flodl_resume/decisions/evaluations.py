@@ -6,15 +6,13 @@
 from __future__ import annotations
 
 import math
-from contextlib import ExitStack
 from typing import Any
 
-from .call import Call
-from .stamps import Stamp
-from .wrapping import wrap_method
+from ..console import interject
+from ..stamps import Stamp, Stamper
 
 
-def is_omitted(args: Any, saved: Any, stamp: Stamp | None) -> bool:
+def _is_omitted(args: Any, saved: Any, stamp: Stamp | None) -> bool:
     """Return whether the save preceded its epoch's evaluation, whose metric steers the training."""
     epoch = saved.epoch or 0
     first_epoch = max(math.ceil(args.eval_delay or 0), 1)
@@ -39,19 +37,24 @@ def count_extra(args: Any, saved: Any, stamp: Stamp | None) -> int:
     return int(_is_evaluated(saved) and not is_due)
 
 
-def make_omitted(call: Call, path: str, stack: ExitStack) -> None:
-    """Evaluate as Trainer does at the end of an epoch. ``stack`` lasts until the training ends.
+def make_omitted(stamper: Stamper, path: str, saved: Any, stamp: Stamp | None) -> bool:
+    """Evaluate as Trainer does at the end of an epoch, if it would omit that. Return whether this ends the training.
 
     The program's ``on_epoch_end`` is not called, because it may need values from the epoch's steps.
     """
-    trainer = call.trainer
+    trainer = stamper.trainer
+    if not _is_omitted(trainer.args, saved, stamp):
+        return False
+
+    interject(trainer.args, f"evaluating step {trainer.state.global_step}, which ended an epoch and Trainer would omit")
     # The evaluation draws random numbers, so Trainer must not load their state again after it.
     trainer._load_rng_state(path)
-    stack.enter_context(wrap_method(trainer, "_load_rng_state", lambda *args, **kwargs: None))
+    stamper.patches.wrap(trainer, "_load_rng_state", lambda *args, **kwargs: None)
 
-    metrics = trainer._evaluate(None, call.ignored_keys)
+    metrics = trainer._evaluate(None, stamper.call.ignored_keys)
     if hasattr(trainer, "_determine_best_metric"):
         trainer._determine_best_metric(metrics=metrics, trial=None)
+    return bool(trainer.control.should_training_stop)
 
 
 def _is_evaluated(saved: Any) -> bool:

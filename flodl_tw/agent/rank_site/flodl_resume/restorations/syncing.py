@@ -9,14 +9,13 @@ from __future__ import annotations
 import errno
 import os
 import re
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from .checkpoints import get_path
-from .wrapping import wrap_method
+from ..checkpoints import get_path
+from ..rotation import wrap_rotation
+from ..wrapping import Patches
 
 _RANK = re.compile(r"(?:^rng_state_|^__|rank_?)([0-9]+)")
 """Finds the writer in the name of a file of Trainer, torch.distributed.checkpoint, DeepSpeed or FSDP."""
@@ -24,44 +23,29 @@ _WRITE_ERRORS = (errno.EIO, errno.ENOSPC, errno.EDQUOT)
 """Other errors mean that a file is gone, or that its file system has no fsync."""
 
 
-@contextmanager
-def _wrap_rotation(trainer: Any, wrapper: Callable[..., Any]) -> Iterator[None]:
-    with ExitStack() as stack:
-        if trainer.args.save_total_limit == 1:
-            stack.enter_context(wrap_method(trainer, "_rotate_checkpoints", wrapper))
-            # From transformers 5.2 on, it is a function.
-            stack.enter_context(wrap_method(sys.modules["transformers.trainer"], "rotate_checkpoints", wrapper))
-        yield
-
-
-def sync_before_rotation(trainer: Any) -> AbstractContextManager[None]:
-    """Return a context in which the rank that deletes the old checkpoint first flushes the new one."""
+def sync_before_rotation(trainer: Any, patches: Patches) -> None:
+    """Make the rank that deletes the old checkpoint flush the new one first."""
 
     def sync_and_rotate(rotate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         directory = kwargs.get("output_dir") or trainer.args.output_dir
         sync_checkpoint(get_path(directory, trainer.state.global_step), lambda name: True)
         return rotate(*args, **kwargs)
 
-    return _wrap_rotation(trainer, sync_and_rotate)
+    if trainer.args.save_total_limit == 1:
+        wrap_rotation(trainer, sync_and_rotate, patches)
 
 
 class Syncer:
     """Makes every rank flush its own files before the deletion. ``wait`` returns once all ranks have called it."""
 
-    def __init__(self, trainer: Any, directory: str, wait: Callable[[], None]) -> None:
+    def __init__(self, trainer: Any, directory: str, wait: Callable[[], object], patches: Patches) -> None:
         self._trainer = trainer
         self._directory = directory
         self._wait = wait
         self._rotate: Callable[[], Any] | None = None
-
-    @contextmanager
-    def watch(self) -> Iterator[None]:
-        trainer = self._trainer
-        with ExitStack() as stack:
-            stack.enter_context(_wrap_rotation(trainer, self._defer))
-            if trainer.args.save_total_limit == 1:
-                stack.enter_context(wrap_method(trainer.callback_handler, "on_save", self._end_save))
-            yield
+        if trainer.args.save_total_limit == 1:
+            wrap_rotation(trainer, self._defer, patches)
+            patches.before(trainer.callback_handler, "on_save", self._end_save)
 
     def _defer(self, rotate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         # A callback may run another Trainer.
@@ -72,14 +56,13 @@ class Syncer:
             # If the program has called Trainer's save itself, no on_save follows.
             rotate(*args, **kwargs)
 
-    def _end_save(self, on_save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def _end_save(self) -> None:
         rotate, self._rotate = self._rotate, None
         path = get_path(self._directory, self._trainer.state.global_step)
         sync_checkpoint(path, partial(is_own_file, self._trainer.args))
         self._wait()
         if rotate is not None:
             rotate()
-        return on_save(*args, **kwargs)
 
 
 def sync_checkpoint(path: str, is_wanted: Callable[[str], bool]) -> None:

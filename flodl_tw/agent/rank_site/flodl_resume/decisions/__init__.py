@@ -1,0 +1,1 @@
+"""The corrections that end a training, add to it, or keep a checkpoint. Each needs the proof of ``proof.prove``."""
