@@ -33,6 +33,10 @@ class Result:
     def warnings(self):
         return re.findall(r"^flodl-tw: warning: (.*)", self.console, re.MULTILINE)
 
+    @property
+    def corrections(self):
+        return re.findall(r"^flodl-tw: (?!warning: |resuming from |starting at )(.*)", self.console, re.MULTILINE)
+
 
 def list_steps(first, last):
     return list(range(first, last + 1))

@@ -21,6 +21,7 @@ class AdapterTestCase(ResumeTestCase):
         self.assertEqual(result.warnings, [])
         self.assertEqual(set((self.directory / "devices").read_text().split()), {"cpu"})
         self.assert_undisturbed(result, **case)
+        return [line for line in result.corrections if "adapter" in line]
 
     def read_digest(self, event, step, rank=0):
         return (self.directory / f"{event}-{step}-{rank}").read_text()
@@ -48,10 +49,11 @@ class AdapterTestCase(ResumeTestCase):
 
 class AdapterTests(AdapterTestCase):
     def test_adapter_resumes_twice_through_host_memory(self):
-        self.assert_resumes_twice()
+        self.assertEqual(self.assert_resumes_twice(), [])
 
     def test_bfloat16_adapter_keeps_its_dtype(self):
-        self.assert_resumes_twice("searches", model="bfloat16-lora", has_option=False)
+        lines = self.assert_resumes_twice("searches", model="bfloat16-lora", has_option=False)
+        self.assertEqual(lines, ["restored an adapter in its saved dtype, which PEFT would widen to float32"] * 2)
 
     @full_only
     def test_float16_adapter_keeps_its_dtype(self):

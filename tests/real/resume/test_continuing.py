@@ -28,6 +28,7 @@ class ContinuingTests(OwnChoiceTestCase):
     def test_patience_continues_and_finished_training_takes_no_step(self):
         result = self.assert_exact(9, faults=[["trained", 0, 0, "exit"]], **change(EARLY, eval_on_start=True))
         self.assertEqual(result.steps, [*list_steps(1, 9), 9, 10], result.console)
+        self.assertRegex("\n".join(result.corrections), "(?s)count of 2 toward.*no step beyond .*checkpoint-10,")
 
     def test_training_that_reached_max_steps_takes_no_step_in_a_requeue(self):
         self.requeue(0)
@@ -45,6 +46,7 @@ class ContinuingTests(OwnChoiceTestCase):
     def test_omitted_evaluation_reaches_the_schedule(self):
         result = self.assert_exact(6, 11, arguments=PLATEAU | {"save_steps": 5})
         self.assertEqual(result.evaluations, [5, 5, 10, 10, 14])
+        self.assertEqual([line[:18] for line in result.corrections], ["evaluating step 5,", "evaluating step 10"])
 
     def test_grouped_rows_keep_the_order_that_they_have_without_flodl_tw(self):
         # The checkpoints are within the first two epochs, and at the end of the third.
@@ -53,6 +55,7 @@ class ContinuingTests(OwnChoiceTestCase):
         reference = self.launch("--no-probe", directory=self.create_temp_dir(), **case)
         result = self.restart(4, 7, 10, 16, **case)
         self.assertEqual((result.status, result.models), (0, reference.models), result.console)
+        self.assertIn("group_by_length", result.corrections[-1])
 
     def test_patience_continues_in_a_new_job(self):
         self.launch(faults=kill_after(9), **EARLY)
@@ -66,6 +69,15 @@ class DataTests(OwnChoiceTestCase):
 
     def test_later_epoch_keeps_its_order(self):
         self.assert_exact(7, 13, ranks=2, features=["copies"])
+
+    def test_order_is_reported_only_if_it_has_changed(self):
+        for ranks in (1, 2):
+            self.start_afresh()
+            case = {"ranks": ranks, "faults": kill_after(7), "arguments": {"max_steps": 8}}
+            result = self.launch("--max-restarts 1", **case)
+            plain = self.launch("--max-restarts 1 --no-probe", directory=self.create_temp_dir(), **case)
+            expected = ["restored the order of the rows in this epoch"] * (result.models != plain.models)
+            self.assertEqual((result.status, result.corrections), (0, expected), result.console)
 
     def test_later_epoch_keeps_its_order_in_a_new_job(self):
         self.launch(faults=kill_after(7))
@@ -117,6 +129,11 @@ class InnocentTests(OwnChoiceTestCase):
         self.assertEqual(self.launch(**case).steps, list_steps(1, 5))
         result = self.launch(rows=40, **case)
         self.assertEqual(result.steps, list_steps(6, 10), result.console)
+
+    def test_option_refuses_a_callback_that_resets_the_step(self):
+        case = {"has_option": True, "checkpoint": None, "features": ["resets-step"]}
+        self.launch(faults=kill_after(4), **case)
+        self.assert_refused("a callback has changed global_step", **case)
 
     def test_subclass_that_overrules_early_stopping(self):
         result = self.assert_exact(11, features=["minimum-steps"], **EARLY)

@@ -26,8 +26,8 @@ class DatasetTests(ResumeTestCase):
         self.assertEqual(named.status, 0, named.console)
         self.assertIn("rows have changed", named.warnings[0])
 
-    def test_rows_that_cannot_be_sampled(self):
-        case = create_case("no-sampling")
-        self.assertIn("will go unnoticed", *self.crash(**case).warnings)
-        self.assertIn('"dataset size": 72', (self.directory / "out/_flodl_tw_resume.json").read_text())
+    def test_subclass_is_sampled_without_its_own_code(self):
+        case = create_case("own-reads")
+        self.assertEqual(self.crash(**case).warnings, [])
+        self.assertIn('"dataset checksum": ', (self.directory / "out/_flodl_tw_resume.json").read_text())
         self.assert_undisturbed(self.launch(**case), **case)

@@ -33,7 +33,7 @@ class ExpertsTests(ResumeTestCase):
             self.crash(**case)
             result = self.launch(**case)
             self.assert_undisturbed(result, **case)
-            self.assertEqual("loaded the renamed tensors" in result.console, features == ["model-init"])
+            self.assertEqual("weights that Trainer had skipped" in result.console, features == ["model-init"])
 
     def test_script_that_resumes_by_itself_without_the_option(self):
         case = {"model": "experts", "features": ["searches"]}
@@ -76,6 +76,44 @@ class ExpertsTests(ResumeTestCase):
         for ranks, is_final in (([1], False), ([0, 1], True)):
             cause = self.assert_refused("raised ImportError", "--max-restarts 1", model="experts", broken_ranks=ranks)
             self.assertEqual("not restarting" in cause, is_final, cause)
+
+
+class UnmatchedTests(ResumeTestCase):
+    """The program saves its weights under names of its own, and resumes without the option."""
+
+    KEYS = "'inner.lm_head.weight', but lacks the model's 'transformer.h.0.attn.c_attn.bias'"
+
+    def restart(self, *features):
+        features = ["renaming", "searches", *features]
+        return self.launch("--max-restarts 3", has_option=False, faults=kill_after(7), features=features)
+
+    def test_own_checkpoint_is_refused_and_another_jobs_is_reported(self):
+        refused = self.restart()
+        self.assertEqual((refused.status, refused.steps), (1, list_steps(1, 7)), refused.console)
+        self.assertIn(self.KEYS, " ".join(refused.cause.split()))
+        self.assertIn("not restarting", refused.cause)
+
+        result = self.restart()
+        self.assertEqual(result.status, 0, result.console)
+        self.assertIn(self.KEYS, *result.warnings)
+
+    def test_program_may_load_them_itself(self):
+        result = self.restart("loads-itself", "saves-bfloat16")
+        self.assertEqual((result.status, result.warnings), (0, []), result.console)
+
+    @full_only
+    def test_checkpoint_without_a_stamp_is_reported_unless_the_program_loads_it(self):
+        for features, count in ((["renaming"], 1), (["renaming", "loads-itself"], 0)):
+            self.directory = self.create_temp_dir()
+            self.launch("--no-probe", has_option=False, faults=kill_after(7), features=features)
+            result = self.launch(has_option=False, features=features, checkpoint=True)
+            self.assertEqual((result.status, len(result.warnings)), (0, count), result.console)
+
+    @full_only
+    def test_best_model_is_reported(self):
+        best = {"load_best_model_at_end": True, "eval_strategy": "steps", "eval_steps": 5, "max_steps": 15}
+        result = self.launch(has_option=False, features=["renaming"], arguments=best)
+        self.assertIn(self.KEYS, *result.warnings)
 
 
 class ConversionTests(ResumeTestCase):

@@ -21,6 +21,7 @@ class RotationTests(OwnChoiceTestCase):
         self.requeue(1)
         result = self.launch(**FROM_SCRATCH)
         self.assertEqual((self.list_saved(), result.warnings), ([21, 22], []))
+        self.assertRegex(*result.corrections, "^keeping .*/checkpoint-12 until")
         self.assert_undisturbed(result, **FROM_SCRATCH)
 
     def test_earlier_experiment_is_left_to_trainer(self):
@@ -97,18 +98,19 @@ class RewindTests(OwnChoiceTestCase):
     def test_warm_up_in_the_same_directory(self):
         for has_option in (False, True):
             self.start_afresh()
-            case = {"checkpoint": None, "trainings": [{"max_steps": 4, "save_steps": 1}, {"max_steps": 22}]}
+            case = {"checkpoint": None, "trainings": [{"max_steps": 4, "save_strategy": "no"}, {"max_steps": 22}]}
             self.launch("--max-restarts 1", faults=kill_after(113, 107), has_option=has_option, **IN_ORDER, **case)
             self.assertIn(12, self.list_saved())
 
-    @full_only
-    def test_training_that_finishes_earlier_releases_it(self):
+    def test_training_that_stops_early_between_two_saves_releases_it(self):
+        arguments = {"eval_strategy": "steps", "eval_steps": 2, "load_best_model_at_end": self.is_before(4, 49)}
+        arguments |= {"metric_for_best_model": "score", "greater_is_better": True, "save_steps": 4}
+        case = {"checkpoint": None, "patience": 1, "arguments": arguments}
         self.requeue(0)
-        self.launch(faults=kill_after(13), **FROM_SCRATCH)
+        self.launch(faults=kill_after(13), scores=list_steps(0, 14), **case)
         self.requeue(1)
-        self.launch(checkpoint=None, arguments={"max_steps": 7})
-        # Before 4.52, Trainer prefers the higher steps.
-        self.assertEqual(self.list_saved(), [7, 9] if self.is_before(4, 52) else [6, 7])
+        result = self.launch(scores=list_steps(0, 8), **case)
+        self.assertEqual((result.steps, self.list_saved()), (list_steps(1, 10), [4, 8]), result.console)
 
     @full_only
     def test_save_that_replaces_it_cannot_pass_for_complete(self):

@@ -86,6 +86,10 @@ class MinimumSteps(transformers.EarlyStoppingCallback):
 class Steering(transformers.TrainerCallback):
     """The callbacks with which programs change Trainer's flow."""
 
+    def on_train_begin(self, args, state, control, **kwargs):
+        if "resets-step" in FEATURES:
+            state.global_step = 0
+
     def on_step_end(self, args, state, control, **kwargs):
         if state.global_step == CASE.get("stop_step") and not Path("stopped").exists():
             control.should_save = control.should_training_stop = True
