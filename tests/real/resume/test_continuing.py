@@ -28,7 +28,7 @@ class ContinuingTests(OwnChoiceTestCase):
     def test_patience_continues_and_finished_training_takes_no_step(self):
         result = self.assert_exact(9, faults=[["trained", 0, 0, "exit"]], **change(EARLY, eval_on_start=True))
         self.assertEqual(result.steps, [*list_steps(1, 9), 9, 10], result.console)
-        self.assertRegex("\n".join(result.corrections), "(?s)count of 2 toward.*no step beyond .*checkpoint-10,")
+        self.assertRegex("\n".join(result.corrections), "(?s)without improvement to 2.*no step after step 10,")
 
     def test_training_that_reached_max_steps_takes_no_step_in_a_requeue(self):
         self.requeue(0)
@@ -213,6 +213,9 @@ class VariantTests(OwnChoiceTestCase):
 
 
 class FootprintTests(OwnChoiceTestCase):
+    def test_unusual_settings_can_be_stamped(self):
+        self.assert_exact(4, features=["unusual-values"], arguments=EPOCHS)
+
     def read_output(self, directory):
         return {path.relative_to(directory): path for path in directory.glob("out/**/*") if path.is_file()}
 

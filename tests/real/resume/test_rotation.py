@@ -21,8 +21,15 @@ class RotationTests(OwnChoiceTestCase):
         self.requeue(1)
         result = self.launch(**FROM_SCRATCH)
         self.assertEqual((self.list_saved(), result.warnings), ([21, 22], []))
-        self.assertRegex(*result.corrections, "^keeping .*/checkpoint-12 until")
+        self.assertRegex(*result.corrections, "/checkpoint-12 is kept until")
         self.assert_undisturbed(result, **FROM_SCRATCH)
+
+    def test_restart_with_other_rows_says_that_it_keeps_nothing(self):
+        self.requeue(0)
+        self.launch(faults=kill_after(13), **FROM_SCRATCH)
+        self.requeue(1)
+        result = self.launch(faults=kill_after(2), rows=11, **FROM_SCRATCH)
+        self.assertRegex(*result.warnings, "checkpoint-12, which Trainer may delete")
 
     def test_earlier_experiment_is_left_to_trainer(self):
         self.launch(checkpoint=None, arguments={"max_steps": 20})

@@ -1,7 +1,5 @@
 """The lines that rank 0 prints."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from typing import Any

@@ -5,7 +5,7 @@ They add no file, and wrap nothing that runs in every step. Each prints a line i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -15,7 +15,8 @@ from .checkpoints import find_named_path
 from .continuing import Continuation
 from .decisions.rewinds import keep_furthest
 from .internals import is_recognized
-from .proof import Proof
+from .optimizers import unmark_paged_state
+from .peers import Peers
 from .record import FatalCannotResumeError
 from .restorations import adapters
 from .restorations.loading import Loader, load_best_model
@@ -52,45 +53,37 @@ def run_corrected(call: Call) -> Any:
 
 @contextmanager
 def correct(
-    call: Call, argument: Any, advice: str | None = DEFAULT_ADVICE, gather: Callable[[Any], list[Any]] | None = None
-) -> Iterator[Loader]:
-    """Correct a training that gets this ``resume_from_checkpoint``.
+    call: Call, argument: Any, advice: str = DEFAULT_ADVICE, peers: Peers | None = None, *, is_chosen: bool = False
+) -> Iterator[tuple[Loader, Patches]]:
+    """Correct a training that gets this ``resume_from_checkpoint``. Any other wrapper must join the yielded patches.
 
-    ``advice`` ends the warning about a restart that starts over. It is None if ``--auto-resume`` chooses the
-    checkpoints. Only that option has a ``gather``, which returns each rank's value.
+    ``advice`` ends the warning about a restart that starts over. Only ``--auto-resume`` passes ``peers``, and
+    ``is_chosen`` if it chooses the checkpoints.
     """
     trainer = call.trainer
-    path = find_named_path(trainer.args.output_dir, argument) or ""
-    loader = Loader(trainer, path)
+    loader = Loader(trainer, find_named_path(trainer.args.output_dir, argument) or "")
     try:
         with Patches() as patches:
             patches.wrap(trainer, "_load_best_model", partial(load_best_model, trainer))
             sync_before_rotation(trainer, patches)
-            if path:
+            if loader.path:
                 patches.wrap_once(trainer, adapters.LOAD_METHOD, loader.load)
-                adapters.correct_load(trainer, path, patches)
-            if path and gather is not None:
-                patches.before_begin(trainer, partial(loader.check_together, gather))
+                adapters.correct_load(trainer, loader.path, patches)
+            if loader.path and peers is not None:
+                patches.before_begin(trainer, partial(unmark_paged_state, trainer))
+                patches.before_begin(trainer, partial(loader.check_together, peers.gather))
 
             # A restarted search tries other hyperparameters, so its trials never continue earlier ones.
             if is_recognized(trainer) and not call.is_search:
-                _follow_training(call, loader, patches, advice)
-            elif path:
+                stamper = Stamper(call, history.trainings, find_unsaved(trainer, loader.path), patches)
+                if loader.path:
+                    Continuation(stamper, loader, is_chosen=is_chosen)
+                if call.job.is_restart and not is_chosen:
+                    patches.after_begin(trainer, partial(keep_furthest, stamper, loader.path, advice))
+            elif loader.path:
                 patches.after_begin(trainer, loader.check)
-            yield loader
+            yield loader, patches
         history.trainings += 1
     except FatalCannotResumeError as error:
         history.refusal = str(error)
         raise
-
-
-def _follow_training(call: Call, loader: Loader, patches: Patches, advice: str | None) -> None:
-    stamper = Stamper(call, history.trainings, find_unsaved(call.trainer, loader.path), patches)
-    continuation = Continuation(stamper, loader, is_chosen=advice is None) if loader.path else None
-
-    def begin() -> None:
-        is_own = continuation is not None and Proof.THIS_JOB in continuation.proof
-        keep_furthest(stamper, None if is_own else advice)
-
-    if call.job.is_restart and advice is not None:
-        patches.after_begin(call.trainer, begin)

@@ -28,14 +28,14 @@ MAX_DRIFT_STEPS = 0.5
 """Another division of the same global batch among the ranks can round an epoch's length differently."""
 
 
-def check(stamper: Stamper, path: str, saved: Any, stamp: Stamp | None, has_finished: bool, is_chosen: bool) -> None:
+def check(stamper: Stamper, path: str, saved: Any, stamp: Stamp | None, is_at_end: bool, is_chosen: bool) -> None:
     """Raise FatalCannotResumeError, once the program's callbacks have had their chance to load a state of their own."""
     trainer = stamper.trainer
     unsaved = stamper.unsaved
-    if unsaved and (unsaved.is_part_of_model or not has_finished) and _is_lost(trainer.args, unsaved, saved, stamp):
+    if unsaved and (unsaved.is_part_of_model or not is_at_end) and _is_lost(trainer.args, unsaved, saved, stamp):
         override = f". To use this checkpoint after that change, {format_override(os.path.dirname(path))}"
         refuse(path, f"{unsaved.problem}. To have a job that can resume, {unsaved.remedy}{override * is_chosen}")
-    if has_finished:
+    if is_at_end:
         return
 
     # The option compares the batch with its record, and the user may have overridden that refusal.

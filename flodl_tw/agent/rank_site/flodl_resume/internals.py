@@ -1,14 +1,8 @@
 """Recognizes a Trainer whose internals the corrections can rely on. It must run on Python 3.6."""
 
 REQUIRED_METHODS = (
-    "_evaluate",
-    "_inner_training_loop",
-    "_load_callback_state",
-    "_load_from_checkpoint",
-    "_load_rng_state",
-    "_maybe_log_save_evaluate",
-    "_save_checkpoint",
-    "get_batch_samples",
+    *("_inner_training_loop", "get_batch_samples", "_maybe_log_save_evaluate", "_evaluate", "_save_checkpoint"),
+    *("_load_callback_state", "_load_from_checkpoint", "_load_rng_state"),
 )
 """Trainer has all of these from transformers 4.46 on."""
 

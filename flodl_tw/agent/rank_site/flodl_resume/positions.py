@@ -10,7 +10,7 @@ import math
 import sys
 from typing import Any
 
-from .checkpoints import EPOCH_TOLERANCE, has_stopped_early
+from .checkpoints import EPOCH_TOLERANCE, has_stopped_early, list_callback_states
 from .versions import is_trainer_before
 
 COUNTS_SHORT_STEP_SINCE = (4, 52)
@@ -82,14 +82,14 @@ def has_all_steps(trainer: Any, saved: Any, *, is_same_training: bool) -> bool:
     return bool((saved.epoch or 0) >= trainer.args.num_train_epochs - EPOCH_TOLERANCE)
 
 
-def has_finished(trainer: Any) -> bool:
-    """Return False while training is under way, or if anything but its length or early stopping has ended it."""
-    callbacks = [getattr(callback, "__dict__", {}) for callback in trainer.callback_handler.callbacks]
-    if trainer.state.global_step >= trainer.state.max_steps:
-        return True
-    return any(map(has_stopped_early, callbacks)) and bool(trainer.control.should_training_stop)
+def was_stopping(saved: Any) -> bool:
+    """Return whether a callback had ended the training when it saved."""
+    control = dict(list_callback_states(saved.stateful_callbacks)).get("TrainerControl", {})
+    return bool(control.get("should_training_stop"))
 
 
 def has_ended_by_itself(trainer: Any) -> bool:
-    """Return whether a training that is over has finished. An old Trainer's epochs can end before its last step."""
-    return has_finished(trainer) or not trainer.control.should_training_stop
+    """Return whether its length or early stopping has ended a training. An old Trainer's epochs can end too soon."""
+    if trainer.state.global_step >= trainer.state.max_steps or not trainer.control.should_training_stop:
+        return True
+    return any(has_stopped_early(getattr(each, "__dict__", {})) for each in trainer.callback_handler.callbacks)

@@ -10,7 +10,7 @@ from enum import Flag, auto
 from typing import Any
 
 from .checkpoints import is_in_directory
-from .positions import get_global_batch_size, is_extended
+from .positions import get_global_batch_size, is_extended, was_stopping
 from .settings import GLOBAL_BATCH, RANKS, describe_changes, omit
 from .stamps import Stamp, Stamper
 
@@ -22,6 +22,8 @@ class Proof(Flag):
     THIS_JOB = auto()
     """A refusal needs only this. Keeping a checkpoint, and ending an early-stopped training, need both."""
     BOTH = SAME_TRAINING | THIS_JOB
+    INTERRUPTED = auto()
+    """The call in the same position wrote it, and had not stopped. Only then does it outlast a callback's stop."""
 
 
 def prove(stamper: Stamper, path: str, saved: Any, stamp: Stamp | None, *, is_chosen: bool = False) -> Proof:
@@ -47,6 +49,8 @@ def prove(stamper: Stamper, path: str, saved: Any, stamp: Stamp | None, *, is_ch
     proof = Proof.THIS_JOB if stamper.call.job.follows(stamp) else Proof.NONE
     if _has_same_length(trainer, saved, stamp) and _has_same_settings(stamp.settings or {}, stamper.settings):
         proof |= Proof.SAME_TRAINING
+    if stamp.training_index == stamper.training_index and not was_stopping(saved):
+        proof |= Proof.INTERRUPTED
     return proof
 
 

@@ -91,6 +91,8 @@ class Record:
     round: int = 0
     """The round in which it finished."""
     origin: Origin | None = None
+    final_step: int | None = None
+    """The step at which the training has ended by itself, even if the program failed later."""
 
 
 def read_record(directory: str) -> Record | None:

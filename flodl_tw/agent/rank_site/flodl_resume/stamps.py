@@ -77,6 +77,9 @@ def take_stamp(state: Any) -> Stamp | None:
 class Stamper:
     """Describes one training, and stamps its checkpoints. ``patches`` last until it ends."""
 
+    has_announced_rewind = False
+    """This is shared by all the trainings of a process."""
+
     def __init__(self, call: Call, training_index: int, unsaved: UnsavedWeights | None, patches: Patches) -> None:
         trainer = call.trainer
         self.call = call
@@ -86,9 +89,8 @@ class Stamper:
         self.unsaved = unsaved
         self.settings = describe_for_stamp(trainer)
         self.uncounted_passes = 0
-        self.has_announced_rewind = False
         self.grouped_order = GroupedOrder(trainer, patches)
-        self.saved_step: int | None = None
+        self.saved_step = 0
         self.stopping_evaluation_step: int | None = None
         self._sampler = WeightSampler(trainer)
         self._epoch_end_step: int | None = None

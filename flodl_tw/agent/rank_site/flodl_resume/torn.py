@@ -21,11 +21,8 @@ from .choice import Survey
 def describe_torn(survey: Survey, chosen: str) -> str | None:
     """Return a warning that ends with a command, if the program's choice is a torn checkpoint in ``output_dir``."""
     chosen = os.path.realpath(chosen)
-    for step in survey.views[0]:
-        path = get_path(survey.directory, step)
-        if os.path.realpath(path) == chosen and _is_torn(survey, step):
-            return _describe_remedy(survey, step)
-    return None
+    steps = (step for step in survey.views[0] if os.path.realpath(get_path(survey.directory, step)) == chosen)
+    return next((_describe_remedy(survey, step) for step in steps if _is_torn(survey, step)), None)
 
 
 def _describe_remedy(survey: Survey, step: int) -> str:

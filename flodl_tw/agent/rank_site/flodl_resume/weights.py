@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 from .rows import compute_checksum
@@ -36,12 +37,13 @@ def sample_parameters(parameters: Iterable[Any], *, is_rounded: bool = False) ->
     import torch
 
     samples = []
-    for parameter in parameters:
-        # Reading a subclass, such as a DTensor, could need a collective. An offloaded parameter may have no memory.
-        is_plain = type(parameter) is torch.nn.Parameter and parameter.layout is torch.strided
-        if is_plain and not parameter.is_meta and (parameter.untyped_storage().size() or not parameter.numel()):
-            values = parameter.detach().flatten()
-            # An odd stride does not stay in one column of a matrix.
-            values = values[:: len(values) // SAMPLED_VALUES | 1].cpu()
-            samples.append((values.bfloat16() if is_rounded and values.is_floating_point() else values).tolist())
+    # Reading a subclass, such as a DTensor, could need a collective.
+    for parameter in (each for each in parameters if type(each) is torch.nn.Parameter):
+        # A sparse, meta or offloaded parameter has no values to read.
+        with suppress(AttributeError, RuntimeError):
+            if parameter.untyped_storage().size() or not parameter.numel():
+                values = parameter.detach().flatten()
+                # An odd stride does not stay in one column of a matrix.
+                values = values[:: len(values) // SAMPLED_VALUES | 1].cpu()
+                samples.append((values.bfloat16() if is_rounded and values.is_floating_point() else values).tolist())
     return compute_checksum(samples)

@@ -54,10 +54,10 @@ class Patches(ExitStack):
         """Pass each result of a method to ``action``."""
         self.wrap(owner, name, partial(_call_after, action))
 
-    def before_begin(self, trainer: Any, action: Callable[[], None]) -> None:
+    def before_begin(self, trainer: Any, action: Callable[[], object]) -> None:
         self.wrap_once(trainer.callback_handler, "on_train_begin", partial(_call_before, action))
 
-    def after_begin(self, trainer: Any, action: Callable[[], None]) -> None:
+    def after_begin(self, trainer: Any, action: Callable[[], object]) -> None:
         self.wrap_once(trainer.callback_handler, "on_train_begin", partial(_call_after, lambda control: action()))
 
 
@@ -72,12 +72,12 @@ def _unwrap(owner: Any, name: str, replacement: _Replacement, is_inherited: bool
         setattr(owner, name, replacement.__wrapped__)
 
 
-def _call_before(action: Callable[[], None], method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _call_before(action: Callable[[], object], method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     action()
     return method(*args, **kwargs)
 
 
-def _call_after(action: Callable[[Any], None], method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _call_after(action: Callable[[Any], object], method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     result = method(*args, **kwargs)
     action(result)
     return result

@@ -19,6 +19,7 @@ import shutil
 import sys
 from pathlib import Path
 
+import numpy
 import torch
 import torch.distributed as dist
 import transformers
@@ -246,6 +247,9 @@ def create_trainer(index, overrides):
     if "loss-weights" in FEATURES:
         trainer.loss = SoftmaxLoss()
         trainer.add_callback(SideWeights(trainer.loss))
+    if "unusual-values" in FEATURES:
+        arguments.gradient_accumulation_steps = numpy.int64(1)
+        model.peft_config = None
     if "no-model" in FEATURES:
         trainer.model = None
         trainer.model_init = lambda: model

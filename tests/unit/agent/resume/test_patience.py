@@ -20,8 +20,10 @@ def resume(*, is_stopping=True, eval_steps=5, strategy="steps", other=None, **st
         "Other": other,
     }
     history = [{"step": 5, "eval_loss": 1}]
-    saved = SimpleNamespace(global_step=5, eval_steps=eval_steps, log_history=history, stateful_callbacks=callbacks)
-    args = SimpleNamespace(eval_strategy=strategy, eval_on_start=False, process_index=1, disable_tqdm=True)
+    saved = SimpleNamespace(
+        global_step=5, max_steps=9, eval_steps=eval_steps, log_history=history, stateful_callbacks=callbacks
+    )
+    args = SimpleNamespace(eval_strategy=strategy, eval_on_start=False, max_steps=9, process_index=1, disable_tqdm=True)
     patience = Patience(args, saved, read_stamp({"global_step": 5, "stateful_callbacks": create_stamp(**stamp)}))
 
     stopper = Stopper()

@@ -13,7 +13,17 @@ SETTINGS = {"learning_rate": 0.1, CALLBACKS: "Stop", LIST_CHECKSUM: 1, GLOBAL_BA
 RESTART = Job("job", round=1)
 
 
-def examine(job=RESTART, index=0, directory="out", max_steps=20, saved_steps=20, batch=8, changes=None, **stamp):
+def examine(
+    job=RESTART,
+    index=0,
+    directory="out",
+    max_steps=20,
+    saved_steps=20,
+    batch=8,
+    changes=None,
+    is_stopping=True,
+    **stamp,
+):
     """Return the proof about ``out/checkpoint-5``. ``changes`` are those of the current training's settings."""
     trainer = SimpleNamespace(_train_batch_size=batch, accelerator=None, state=SimpleNamespace(max_steps=max_steps))
     trainer.args = SimpleNamespace(
@@ -24,6 +34,7 @@ def examine(job=RESTART, index=0, directory="out", max_steps=20, saved_steps=20,
     )
     state = {"global_step": 5, "max_steps": saved_steps}
     state["stateful_callbacks"] = create_stamp(**{"settings": SETTINGS} | stamp)
+    state["stateful_callbacks"]["TrainerControl"] = {"args": {"should_training_stop": is_stopping}}
     return prove(stamper, "out/checkpoint-5", SimpleNamespace(**state), read_stamp(state))
 
 
@@ -46,6 +57,10 @@ class ProofTests(TestCase):
     def test_restart_may_skip_a_stage_but_not_return_to_one(self):
         self.assertIs(examine(index=0, training_index=1), Proof.BOTH)
         self.assertIs(examine(index=1, training_index=0), Proof.NONE)
+
+    def test_only_the_same_position_without_a_stop_shows_an_interruption(self):
+        self.assertIs(examine(is_stopping=False), Proof.BOTH | Proof.INTERRUPTED)
+        self.assertIs(examine(is_stopping=False, training_index=1), Proof.BOTH)
 
     def test_another_number_of_ranks_may_change_the_global_batch(self):
         self.assertIs(examine(batch=4, changes={GLOBAL_BATCH: 4, RANKS: 1}), Proof.BOTH)

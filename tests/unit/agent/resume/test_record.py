@@ -43,7 +43,9 @@ class RecordTests(TestCase):
         write_record(self.directory, RECORD, 0)
         save = FORMAT_1["saves"]["5"] | {"precedes_origin": False, "has_other_length": False, "batch_size": None}
         save["is_extra"] = False
-        self.assertEqual(json.loads(self.path.read_text()), FORMAT_1 | {"saves": {"5": save}, "origin": None})
+        self.assertEqual(
+            json.loads(self.path.read_text()), FORMAT_1 | {"saves": {"5": save}, "origin": None, "final_step": None}
+        )
         self.assertEqual(list(self.path.parent.iterdir()), [self.path])
 
     def test_origin(self):

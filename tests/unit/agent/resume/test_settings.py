@@ -37,7 +37,9 @@ def describe(command="", data=(1, 2), batch=ARGUMENTS, model="base", callbacks=(
     args = type("Arguments", (), dict(batch))()
     vars(args).update(VALUES | dict.fromkeys(FREE, 1) | values)
     config = SimpleNamespace(name_or_path=model)
-    trainer = SimpleNamespace(args=args, model=SimpleNamespace(config=config), train_dataset=data)
+    trainer = SimpleNamespace(
+        args=args, model=SimpleNamespace(config=config, named_parameters=list), train_dataset=data
+    )
     trainer.callback_handler = SimpleNamespace(callbacks=callbacks)
     return json.loads(json.dumps(describe_for_record(trainer, command.split())))
 

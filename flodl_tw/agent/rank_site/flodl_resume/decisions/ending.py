@@ -1,7 +1,5 @@
 """Ends a resumed training where an undisturbed run would."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 
@@ -11,8 +9,8 @@ from ..stamps import Stamper
 from ..wrapping import Patches
 
 END = (
-    "the training takes no step beyond {}, which ended a training with the same settings, callbacks and data. "
-    "If this is another stage, give it its own output_dir"
+    "the training takes no step after step {}, where an earlier one with the same settings, callbacks and data ended. "
+    "If that was another stage, give each its own output_dir"
 )
 
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from ..checkpoints import has_stopped_early, list_callback_states
 from ..console import interject
+from ..positions import is_extended, was_stopping
 from ..stamps import Stamp
 from .evaluations import count_extra
 
@@ -23,8 +24,9 @@ class Patience:
     """
 
     def __init__(self, args: Any, saved: Any, stamp: Stamp | None) -> None:
-        states = list(list_callback_states(saved.stateful_callbacks))
-        is_stopping = any(values.get("should_training_stop") for name, values in states if name == "TrainerControl")
+        # A user who asks for a longer training wants new patience.
+        states = [] if is_extended(args, saved) else list(list_callback_states(saved.stateful_callbacks))
+        is_stopping = was_stopping(saved)
         # A time limit sets that flag too, and a subclass may overrule the count, for example during a warm-up.
         is_stopped_by_evaluation = is_stopping and (stamp is None or stamp.is_stopped_by_evaluation)
         extra = count_extra(args, saved, stamp) if is_stopping and not is_stopped_by_evaluation else 0
@@ -37,13 +39,14 @@ class Patience:
         is_exhausted = any(has_stopped_early(each[-1]) for each in self._states.values())
         self.has_ended_training = is_stopped_by_evaluation and is_exhausted
 
-    def restore(self, trainer: Any) -> None:
+    def restore(self, trainer: Any, *, is_quiet: bool = False) -> None:
         for name, states in self._states.items():
             callbacks = [each for each in trainer.callback_handler.callbacks if type(each).__name__ == name]
             for callback, state in zip(reversed(callbacks), reversed(states)):  # noqa: B905  For Python 3.8.
-                if getattr(callback, COUNTER, None) != state[COUNTER]:
-                    interject(trainer.args, f"restored {name}'s count of {state[COUNTER]} toward its patience")
-                    setattr(callback, COUNTER, state[COUNTER])
+                count = state[COUNTER]
+                if getattr(callback, COUNTER, None) != count and not is_quiet:
+                    interject(trainer.args, f"restored {name}'s count of evaluations without improvement to {count}")
+                setattr(callback, COUNTER, count)
 
         if self._states and trainer.args.eval_on_start:
             # That evaluation cannot improve on the best one, and may have used up the patience.

@@ -85,9 +85,9 @@ def _find_saved_dtypes(trainer: Any, path: Any = "", name: Any = None, *rest: An
 
     with safe_open(file, "pt") as tensors:
         saved = {key: DTYPE_NAMES.get(tensors.get_slice(key).get_dtype()) for key in tensors.keys()}  # noqa: SIM118
-    # The saved names lack the adapter's.
-    pairs = ((key.replace(f".{name}", ""), str(dtype)) for key, dtype in _read_dtypes(trainer.model).items())
-    own = {key: dtype for key, dtype in pairs if key in saved}
+    # The saved names lack the adapter's. The file may also have base layers, which PEFT does not widen.
+    pairs = ((key, key.replace(f".{name}", ""), str(dtype)) for key, dtype in _read_dtypes(trainer.model).items())
+    own = {key: dtype for full_key, key, dtype in pairs if key in saved and key != full_key}
 
     # The gradient scaler refuses float16 parameters.
     needs_widening = trainer.args.fp16 and DTYPE_NAMES["F16"] in own.values()

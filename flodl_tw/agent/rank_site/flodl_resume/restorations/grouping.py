@@ -47,6 +47,7 @@ class GroupedOrder:
         current = base64.b64encode(bytes(torch.get_rng_state().tolist())).decode()
         if self.generator_state in (None, current) or self._trainer.state.global_step != self._resumed_step:
             self.generator_state = current
+            self._resumed_step = None
             return draw(lengths, *args, **kwargs)
 
         interject(self._trainer.args, "restored the order that group_by_length had drawn for this epoch")

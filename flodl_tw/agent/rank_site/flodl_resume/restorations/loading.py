@@ -24,7 +24,7 @@ from .conversion import COMPILED_PREFIX, Conversion, plan_conversions, remove_pr
 WEIGHTS_NAMES = ("model.safetensors", "pytorch_model.bin")
 """In Trainer's order of preference. transformers 4 writes the second one without ``save_safetensors``."""
 REMEDY = "Try another version of flodl-tw or transformers, or start over in a new output_dir"
-KEY_REMEDY = "Load them in the program, or save them under the model's names"
+KEY_REMEDY = "Load them in the program, in on_train_begin at the latest, or start over and save the whole model"
 MODEL_PARTS = 128
 """A tensor that exceeds one such part of the model is divided. A small model's embedding can hold most of its weights.
 
@@ -54,7 +54,7 @@ class Loader:
         self.mismatch = ""
         """A sentence that names a key of each side, if a trained weight has not been loaded."""
         self._trainer = trainer
-        self._sampler = WeightSampler(trainer)
+        self.sampler = WeightSampler(trainer)
         self._failure = ""
         self._is_permanent = False
         self._unloaded: list[int | None] | None = None
@@ -67,14 +67,14 @@ class Loader:
         if is_sharded(self._trainer) or isinstance(model, torch.jit.ScriptModule):
             return load(*args, **kwargs)
 
-        before = self._sampler.describe()
+        before = self.sampler.describe()
         watcher = LoadWatcher()
         with model.register_load_state_dict_post_hook(watcher):
             result = load(*args, **kwargs)
         if not watcher.missing or (watcher.unexpected and self._load_renamed()):
             return result
 
-        trained = set(map(remove_prefix, self._sampler.names))
+        trained = set(map(remove_prefix, self.sampler.names))
         if skipped := trained & watcher.missing:
             saved = min(watcher.unexpected or dict(model.named_parameters()).keys() - watcher.missing, default="")
             self.mismatch = f"It has keys such as {saved!r}, but lacks the model's {min(skipped)!r}"
@@ -111,17 +111,17 @@ class Loader:
             return
 
         # The program may have loaded the weights itself. A checksum of other parameters cannot tell.
-        current = self._sampler.describe()
+        current = self.sampler.describe()
         saved = (stamp and stamp.weights) or []
         is_known = saved[:1] == current[:1]
         is_loaded = current == saved if is_known else current != self._unloaded
         if is_loaded:
             return
 
-        problem = f"Trainer loaded none of the trained weights in {self.path}. {self.mismatch}. {KEY_REMEDY}"
+        problem = f"Trainer loaded none of the trained weights in {self.path}. {self.mismatch}"
         if is_own and is_known:
-            raise FatalCannotResumeError(problem)
-        interject(self._trainer.args, f"warning: {problem}")
+            raise FatalCannotResumeError(f"{problem}. {KEY_REMEDY}")
+        interject(self._trainer.args, f"warning: {problem}. The job continues without those weights. {KEY_REMEDY}")
 
     def check_conversion(self, *, is_own: bool) -> None:
         if not self._failure:
@@ -220,7 +220,7 @@ def _list_parts(target: Any, max_values: int) -> list[Any]:
 
 def _copy_in_parts(name: str, path: str, target: Any, parts: list[Any]) -> None:
     for part in parts:
-        value = _read([name], {name: path})[name]
+        value = _read_file(path, [name])[name]
         _check_shape(name, value, target)
         _copy(value[part], target[part])
 

@@ -39,7 +39,7 @@ class DataOrder:
 
         self._stamper.patches.wrap(sys.modules["transformers.trainer"], "skip_first_batches", self._skip_batches)
         if positions.is_stream(saved):
-            EmptyPass(self._stamper, self._path, saved, stamp)
+            self._stamper.patches.after_begin(trainer, partial(EmptyPass, self._stamper, self._path, saved, stamp))
             return
 
         self._replay_epochs(int(saved.epoch or 0))

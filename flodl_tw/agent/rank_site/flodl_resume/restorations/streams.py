@@ -24,10 +24,12 @@ class EmptyPass:
         self._step = saved.global_step
         self._stamper = stamper
         self._follows_epoch_end = trainer.args.save_strategy == "epoch" if stamp is None else stamp.follows_epoch_end
-        stamper.uncounted_passes = 0 if stamp is None else stamp.uncounted_passes
-        self._last_pass = stamper.uncounted_passes + int(saved.epoch or 0)
-        # If the next pass is empty too, Trainer is right to stop.
-        stamper.patches.wrap_once(trainer.callback_handler, "on_epoch_end", self._end_epoch)
+        uncounted_passes = 0 if stamp is None else stamp.uncounted_passes
+        self._last_pass = uncounted_passes + int(saved.epoch or 0)
+        # The program's on_train_begin may have reset the step. If the next pass is empty too, Trainer is right to stop.
+        if trainer.state.global_step == saved.global_step:
+            stamper.uncounted_passes = uncounted_passes
+            stamper.patches.wrap_once(trainer.callback_handler, "on_epoch_end", self._end_epoch)
 
     def _end_epoch(self, on_epoch_end: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         trainer = self._trainer

@@ -3,6 +3,6 @@
 import stages_kit as kit
 
 JOBS = 2
-EXPLANATION = "takes no step beyond .*checkpoint-8"
+EXPLANATION = "takes no step after step 8"
 
 kit.train(f"job{kit.JOB}", kit.create_trainer(), kit.find_last())
