@@ -76,6 +76,12 @@ class NcclTests(FrameworkTestCase):
         node = self.train_with_fault("kill", f"--max-restarts 1 --stop-grace {2 * LONG}")
         self.assert_resumes_from_the_last_save(node)
 
+    def test_every_rank_ends_a_finished_training_after_the_broadcast(self):
+        (self.directory / "out").mkdir()
+        (self.directory / "searches").touch()
+        self.assert_finishes(self.train(self.directory, ""), list_steps(1, STEPS))
+        self.assert_finishes(self.train(self.directory, ""), [])
+
     def test_hang(self):
         node = self.train_with_fault("hang", "--max-restarts 1 --hang-timeout 20")
         self.assert_resumes_from_the_last_save(node)

@@ -1,7 +1,8 @@
 """A Trainer script for the simulated device that knows nothing of resuming.
 
 Rank 0 appends each step to ``steps``, and every rank writes a digest of its final weights to ``model-RANK``. If the
-file ``fault-STEP`` exists, the last rank removes it after that step, and causes the fault that it names.
+file ``fault-STEP`` exists, the last rank removes it after that step, and causes the fault that it names. If the file
+``searches`` exists, the script passes its last checkpoint.
 """
 
 import hashlib
@@ -80,8 +81,9 @@ def main():
     transformers.set_seed(0)
     data = [{"inputs": row} for row in torch.randn(48, WIDTH)]
     model = Denoiser()
+    checkpoint = transformers.trainer_utils.get_last_checkpoint("out") if Path("searches").exists() else None
     with CpuKernels():
-        transformers.Trainer(model, arguments, train_dataset=data, callbacks=[Observer()]).train()
+        transformers.Trainer(model, arguments, train_dataset=data, callbacks=[Observer()]).train(checkpoint)
         weights = torch.nn.utils.parameters_to_vector(model.parameters())
         assert weights.is_cuda
         assert dist.get_backend() == "nccl"
