@@ -95,7 +95,7 @@ class UnmatchedTests(ResumeTestCase):
 
         result = self.restart()
         self.assertEqual(result.status, 0, result.console)
-        self.assertIn(self.KEYS, *result.warnings)
+        self.assertIn(f"{self.KEYS}. Unless the program has loaded them", *result.warnings)
 
     def test_program_may_load_them_itself(self):
         result = self.restart("loads-itself", "saves-bfloat16")

@@ -29,7 +29,14 @@ class RotationTests(OwnChoiceTestCase):
         self.launch(faults=kill_after(13), **FROM_SCRATCH)
         self.requeue(1)
         result = self.launch(faults=kill_after(2), rows=11, **FROM_SCRATCH)
-        self.assertRegex(*result.warnings, "checkpoint-12, which Trainer may delete")
+        self.assertRegex(*result.warnings, "checkpoint-12, which may be deleted")
+
+    def test_earlier_warning_does_not_hide_that_a_checkpoint_may_be_deleted(self):
+        self.requeue(0)
+        self.launch("--max-restarts 1", faults=kill_after(13, 7), **IN_ORDER, **FROM_SCRATCH)
+        self.requeue(1)
+        result = self.launch(faults=kill_after(2), rows=11, **FROM_SCRATCH)
+        self.assertRegex(*result.corrections, "checkpoint-12 may be deleted")
 
     def test_earlier_experiment_is_left_to_trainer(self):
         self.launch(checkpoint=None, arguments={"max_steps": 20})

@@ -22,7 +22,7 @@ from tests.support.full import full_only
 from tests.support.ports import free_port
 
 DEFAULTS = {"RANKS": 1, "OPTIONS": "", "JOBS": 1, "EXPLANATION": None, "IS_ALIKE": False, "IS_QUICK": False}
-ALIKE_LINE = "flodl-tw: the training takes no step after step "
+ALIKE_LINE = "the training takes no step after step "
 OPTION_LINES = re.compile("starting at step 0|resuming from|--auto-resume is off|warning: ")
 """The option prints these whether or not it changes anything."""
 

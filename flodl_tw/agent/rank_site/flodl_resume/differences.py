@@ -20,8 +20,8 @@ BATCH_REMEDY = (
     "or flodl-tw batch --min-nodes N"
 )
 REPEATED_ROWS = (
-    "it is from a later pass over a dataset without a length, which Trainer would begin again at its first row. "
-    "To begin there at every resume, set ignore_data_skip"
+    "the dataset has no length and is past its first pass, so Trainer would begin the current pass again. "
+    "To accept that at every resume, set ignore_data_skip"
 )
 OTHER_STEP = "a callback has changed global_step. Keep it when resuming, or choose the checkpoint in the program"
 MAX_DRIFT_STEPS = 0.5

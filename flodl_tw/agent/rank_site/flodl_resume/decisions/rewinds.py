@@ -17,7 +17,7 @@ from ..rotation import Plan, steer_rotation, wrap_rotation
 from ..stamps import Stamp, Stamper, read_stamp
 
 KEPT = "is kept until the training passes it or ends"
-NOT_KEPT = "Trainer may delete, because the settings, the callbacks or the data have changed"
+NOT_KEPT = "may be deleted or overwritten, because its training had other settings, callbacks or data"
 
 
 def keep_furthest(stamper: Stamper, loaded_path: str, advice: str) -> None:
@@ -42,8 +42,8 @@ def keep_furthest(stamper: Stamper, loaded_path: str, advice: str) -> None:
     if not is_intended and not is_announced:
         problem = f"the job is starting over from step {step}, although it had saved {path}"
         interject(args, f"warning: {problem}, which {KEPT if is_kept else NOT_KEPT}. To resume instead, {advice}")
-    elif is_kept and args.save_total_limit:
-        interject(args, f"{path} {KEPT}")
+    elif args.save_total_limit:
+        interject(args, f"{path} {KEPT if is_kept else NOT_KEPT}")
 
 
 def read_later(directory: str, first_step: int) -> Iterator[tuple[str, Any, Stamp]]:

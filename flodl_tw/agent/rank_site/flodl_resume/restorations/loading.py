@@ -121,7 +121,9 @@ class Loader:
         problem = f"Trainer loaded none of the trained weights in {self.path}. {self.mismatch}"
         if is_own and is_known:
             raise FatalCannotResumeError(f"{problem}. {KEY_REMEDY}")
-        interject(self._trainer.args, f"warning: {problem}. The job continues without those weights. {KEY_REMEDY}")
+        interject(
+            self._trainer.args, f"warning: {problem}. Unless the program has loaded them, it goes on without them"
+        )
 
     def check_conversion(self, *, is_own: bool) -> None:
         if not self._failure:
