@@ -121,9 +121,7 @@ class Loader:
         problem = f"Trainer loaded none of the trained weights in {self.path}. {self.mismatch}"
         if is_own and is_known:
             raise FatalCannotResumeError(f"{problem}. {KEY_REMEDY}")
-        interject(
-            self._trainer.args, f"warning: {problem}. Unless the program has loaded them, it goes on without them"
-        )
+        interject(self._trainer.args, f"warning: {problem}. Unless the program has loaded them, the model lacks them")
 
     def check_conversion(self, *, is_own: bool) -> None:
         if not self._failure:
